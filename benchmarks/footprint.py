@@ -20,8 +20,8 @@ from benchmarks import processes
 from benchmarks.store import NODES, SHARDS, fill
 from nodes.client import Cluster
 from tests.e2e.cluster import ROOT, free_ports
-from txstore.home import Home
-from txstore.up import is_free, missing
+from txstore.config.home import Home
+from txstore.machine.up import is_free, missing
 
 BALANCE = 1_000
 PATIENCE_S = 60.0

@@ -16,7 +16,7 @@ from benchmarks import postgres
 from benchmarks.store import Store, draw_transfer
 from benchmarks.web import Web
 from nodes.requests import Request
-from txstore.home import Home, Shape
+from txstore.config.home import Home, Shape
 
 PEER_SETTINGS = "benchmarks.rest_settings"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from tests.e2e.cluster import HOST, ROOT, free_ports, tied_to_us
-from txstore.home import Home
+from txstore.config.home import Home
 
 PATIENCE_S = 60.0
 

@@ -37,7 +37,7 @@ Status = dict[str, Any]
 
 @dataclass(frozen=True)
 class Sight:
-    """A wide status of the cluster (nodes/runtime/status.py has its shape), or why there is none. `silent_s`: for how
+    """A wide status of the cluster (nodes/reports/status.py has its shape), or why there is none. `silent_s`: for how
     long this process has had no answer. `last`: the last status that came."""
 
     status: Status | None

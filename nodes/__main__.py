@@ -55,12 +55,13 @@ def named_in(pid_file: Path) -> Iterator[None]:
 
 def serve(config: Config) -> int:
     """Run the node; the exit status."""
-    from nodes.runtime import door, node
+    from nodes.network import listener
+    from nodes.runtime import node
 
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s")
     logging.info("n%d runs %s code", config.node, "compiled" if compiled.is_running() else "interpreted")
     _interrupt_nobody()
-    door.allow_most_descriptors()
+    listener.allow_most_descriptors()
     return node.serve(config)
 
 

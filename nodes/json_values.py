@@ -19,7 +19,7 @@ from nodes.requests import Result, Value
 MAX_EXACT = 2**53
 LARGE_BYTES = 32 << 10
 """A shorter text is not worth it. Nor is a longer one kept for a repeat of its request, which may come from a client
-that doesn't speak JSON (nodes/runtime/keyed.py)."""
+that doesn't speak JSON (nodes/gateway/keyed.py)."""
 
 
 def result_to_json(result: Result) -> Any:

@@ -39,7 +39,7 @@ class Statement(msgspec.Struct, array_like=True):
 class Request(msgspec.Struct, array_like=True):
     """A one-shot transaction. `read_only` None: read-only when all statements are SELECTs. `key`: a UUID as text, or
     "": under one key a request happens at most once. `as_of` "": reads see now; else the past that it names: a
-    timestamp, "-5s", or a time in ISO 8601 (nodes/runtime/as_of.py). `max_staleness_ms` 0: reads see now;
+    timestamp, "-5s", or a time in ISO 8601 (nodes/gateway/as_of.py). `max_staleness_ms` 0: reads see now;
     else, of SELECTs alone, what they see may be so old, and replicas near by answer. `session_token` 0: none; else that
     of a reply: what that one has seen and done is seen."""
 
@@ -169,7 +169,7 @@ class Nodes(msgspec.Struct, array_like=True, frozen=True):
     gone: list[int]
 
 
-# -- what nodes remember of transactions for those who ask later (nodes/runtime/trace.py)
+# -- what nodes remember of transactions for those who ask later (nodes/reports/trace.py)
 
 NEWEST, SLOW, IN_DOUBT = "newest", "slow", "in_doubt"  # and ABORTED
 FILTERS = (NEWEST, SLOW, ABORTED, IN_DOUBT)

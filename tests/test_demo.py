@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
-from txstore import up
+from txstore.config.home import Home, Shape
 from txstore.demo import victim
 from txstore.demo.bank import START, Transfer, windows
 from txstore.demo.gauge import Gauge
 from txstore.demo.proof import Books, Claim, judge
 from txstore.demo.traffic import Told
 from txstore.demo.victim import NoVictim
-from txstore.home import Home, Shape
+from txstore.machine import up
 
 ACCOUNTS = 3
 MOVED = [Transfer(1, 1, 2, 5), Transfer(2, 2, 3, 1)]
@@ -151,7 +151,7 @@ def test_a_process_that_is_not_the_node_is_never_killed(home: Home, sleeper) -> 
 def test_nothing_is_killed_where_nobody_would_start_it_again(home: Home) -> None:
     with pytest.raises(NoVictim, match="no `make up` runs"):
         victim.find(home, STATUS)
-    program = "import sys; from txstore import up; from txstore.home import Home; lock = up.lock(Home(sys.argv[1]));"
+    program = "import sys; from txstore.machine import up; lock = up.lock(up.Home(sys.argv[1]));"
     program += "print('locked', flush=True); sys.stdin.read()"
     pipe, environment = subprocess.PIPE, {**os.environ, "TXSTORE_RESTART_S": "never"}
     command = [sys.executable, "-c", program, str(home.path)]

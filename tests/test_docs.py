@@ -10,7 +10,8 @@ from monitoring.selfcheck.run import WORKLOADS
 from nodes import errors
 from nodes.core.txn import evaluated, steps
 from nodes.errors import StoreError
-from nodes.runtime import activity, gateway
+from nodes.gateway import gateway
+from nodes.reports import activity
 from nodes.storage import sqlite_connection
 from tests.tidy import ROOT, source_files
 
@@ -76,7 +77,7 @@ def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
 
 
 def test_each_variable_of_the_front_has_its_row() -> None:
-    code = (DOCS.parent / "txstore" / "environment.py").read_text()
+    code = (DOCS.parent / "txstore" / "config" / "environment.py").read_text()
     variables = set(re.findall(r'environment\.get\("(\w+)"\)', code))
     rows = set(re.findall(r"^\| `(\w+)` \|", (DOCS / "operations.md").read_text(), re.MULTILINE))
     assert variables

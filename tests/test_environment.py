@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from txstore import environment
-from txstore.home import PROJECT, Home
+from txstore.config import environment
+from txstore.config.home import PROJECT, Home
 
 SECRET = "hush-hush"
 

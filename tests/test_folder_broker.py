@@ -13,8 +13,8 @@ from uuid import uuid4
 import pytest
 from kombu import Connection
 
-from txstore import folder_broker
-from txstore.home import PROJECT
+from txstore.config.home import PROJECT
+from txstore.worker import folder_broker
 
 WRITER = """
 import sys, time

@@ -19,8 +19,9 @@ from nodes.__main__ import named_in
 from nodes.errors import Unavailable
 from tests.api.conftest import FakeCluster, changing
 from tests.e2e.cluster import free_ports
-from txstore import store, up
-from txstore.home import PROJECT, Home, HomeError, Shape
+from txstore import store
+from txstore.config.home import PROJECT, Home, HomeError, Shape
+from txstore.machine import up
 
 FOUNDERS = {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)}
 

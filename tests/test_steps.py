@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.tidy import ROOT
-from txstore.install import Progress
-from txstore.steps import CLEAR, LOG_EVERY_S, Steps
+from txstore.machine.install import Progress
+from txstore.machine.steps import CLEAR, LOG_EVERY_S, Steps
 
 
 class Terminal(io.StringIO):
@@ -75,7 +75,7 @@ def test_progress_is_what_pip_says_and_what_is_there(tmp_path: Path) -> None:
 
 def test_a_failed_installation_says_why(tmp_path: Path) -> None:
     (tmp_path / "requirements.txt").write_text("txstore-no-such-package==1\n")
-    command = [sys.executable, "-m", "txstore.install", str(tmp_path / "requirements.txt")]
+    command = [sys.executable, "-m", "txstore.machine.install", str(tmp_path / "requirements.txt")]
     offline = {**os.environ, "PIP_NO_INDEX": "1"}
     failed = subprocess.run(command, cwd=ROOT, env=offline, capture_output=True, text=True, check=False)
     assert failed.returncode == 1

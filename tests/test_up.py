@@ -13,9 +13,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from django.core.management import CommandError, call_command
 
-from txstore import up
-from txstore.home import Home, HomeError, Shape
-from txstore.steps import Steps
+from txstore.config.home import Home, HomeError, Shape
+from txstore.machine import up
+from txstore.machine.steps import Steps
 
 
 @pytest.fixture

@@ -37,21 +37,36 @@ FLOORS = {
     "docs": 6,
     "manage": 6,
 }
+# The packages of a running node. Clients and Django reach it over the network only.
+NODE = ("nodes.runtime", "nodes.gateway", "nodes.replicas", "nodes.network", "nodes.reports")
+INSIDE = ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", *NODE)
 # (who, what): who never imports what, whatever the floors say.
 FORBIDDEN = [
-    ("nodes.client", "nodes.runtime"),
-    ("nodes.runtime", "nodes.client"),
+    *(("nodes.client", package) for package in NODE),
+    *((package, "nodes.client") for package in NODE),
     ("nodes", "django"),
     ("nodes", "rest_framework"),
     ("nodes", "celery"),
     ("monitoring.selfcheck.checker", "nodes"),
     ("monitoring.selfcheck.checker", "django"),
-    *(("txstore", inside) for inside in ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", "nodes.runtime")),
-    *(("monitoring", inside) for inside in ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", "nodes.runtime")),
+    *(("txstore", inside) for inside in INSIDE),
+    *(("monitoring", inside) for inside in INSIDE),
 ]
 # (what, the only ones who may): asyncio is the shell's.
 RESERVED = [
-    ("asyncio", ("nodes.runtime", "nodes.helpers", "nodes.client.aio", "txstore.web", "tests", "benchmarks", "docs")),
+    (
+        "asyncio",
+        (
+            "nodes.runtime",
+            "nodes.network",
+            "nodes.helpers",
+            "nodes.client.aio",
+            "txstore.web",
+            "tests",
+            "benchmarks",
+            "docs",
+        ),
+    ),
     ("uvloop", ("nodes.runtime", "nodes.client.aio", "tests", "benchmarks")),
     ("pickle", ()),
 ]

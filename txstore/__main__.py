@@ -11,7 +11,7 @@ import sys
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line
 
-from txstore.home import HomeError
+from txstore.config.home import HomeError
 
 OWN = ("nodes", "txstore", "monitoring")
 

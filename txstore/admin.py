@@ -10,7 +10,7 @@ from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationFo
 
 from monitoring.admin import ReadOnlyAdmin, moment
 from monitoring.guarded_admin import GuardedAdmin
-from txstore import token_admin as token_admin
+from txstore.accounts import token_admin as token_admin
 from txstore.models import Operation
 
 OUTCOMES = {"happened": "success", "asked": "info", "unknown": "warning", "did_not_happen": "danger"}

@@ -24,6 +24,6 @@ app.autodiscover_tasks(["monitoring", "txstore"])
 @worker_init.connect
 def wait_for_database(**_: Any) -> None:
     """Django is set up by now, which that module needs."""
-    from txstore.database import wait_until_migrated
+    from txstore.machine.database import wait_until_migrated
 
     wait_until_migrated()

@@ -22,7 +22,7 @@ class Store(models.Model):
 
 
 class Operation(models.Model):
-    """One thing that somebody had the cluster do; written before it is asked for (txstore/audit.py)."""
+    """One thing that somebody had the cluster do; written before it is asked for (txstore/operations/audit.py)."""
 
     VIA = [(via, via) for via in ("command", "REST", "admin")]
 
@@ -43,7 +43,7 @@ class Operation(models.Model):
 
 
 class Order(models.Model):
-    """One order on its way from the web server to the worker and back (txstore/orders.py); deleted after that."""
+    """The web server hands an order to the worker in this row (txstore/operations/orders.py)."""
 
     WAITS, BEGUN, DONE, FAILED = "waits", "begun", "done", "failed"
 

@@ -1,4 +1,4 @@
-"""Django's settings. What differs between machines comes from the home (`txstore/home.py`) and the environment.
+"""Django's settings. What differs between machines comes from the home (`txstore/config/home.py`) and the environment.
 
 The database holds Django's own tables only (users, sessions, what the watch found); the store is reached through
 `nodes.client`. SQLite's file keeps its rollback journal: no WAL, because several processes open it.
@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import os
 
-from txstore import environment, headers
-from txstore.api_settings import CACHES as CACHES
-from txstore.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
-from txstore.api_settings import REST_KNOX as REST_KNOX
-from txstore.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
-from txstore.home import PROJECT, TEMPLATES, Home
-from txstore.secret_files import with_files
-from txstore.theme import UNFOLD as UNFOLD
+from txstore.config import environment, headers
+from txstore.config.api_settings import CACHES as CACHES
+from txstore.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
+from txstore.config.api_settings import REST_KNOX as REST_KNOX
+from txstore.config.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
+from txstore.config.home import PROJECT, TEMPLATES, Home
+from txstore.config.secret_files import with_files
+from txstore.config.theme import UNFOLD as UNFOLD
 from txstore.web.limits import limits_from
 
 HOME = Home.from_env()
@@ -47,14 +47,14 @@ INSTALLED_APPS = [
 
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
-    "txstore.middleware.Policies",
+    "txstore.web.middleware.Policies",
     "whitenoise.middleware.WhiteNoiseMiddleware",
-    "txstore.middleware.Sessions",
+    "txstore.web.middleware.Sessions",
     "django.middleware.common.CommonMiddleware",
-    "txstore.middleware.Forgeries",
-    "txstore.middleware.Users",
-    "txstore.middleware.Messages",
-    "txstore.middleware.Queries",
+    "txstore.web.middleware.Forgeries",
+    "txstore.web.middleware.Users",
+    "txstore.web.middleware.Messages",
+    "txstore.web.middleware.Queries",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
 ]
 
@@ -114,7 +114,7 @@ CELERY_BROKER_TRANSPORT = _broker.get("transport")
 CELERY_BROKER_TRANSPORT_OPTIONS = _broker["transport_options"]
 CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None
-CELERY_BEAT_SCHEDULER = "txstore.scheduler:Scheduler"
+CELERY_BEAT_SCHEDULER = "txstore.worker.scheduler:Scheduler"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 2
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_RESULT_EXPIRES = None

@@ -15,7 +15,7 @@ from django.conf import settings
 
 from nodes.client import Cluster
 from nodes.errors import Unavailable
-from txstore.home import UP, HomeError
+from txstore.config.home import UP, HomeError
 
 if TYPE_CHECKING:  # programs without Django's apps use this module, too
     from django.contrib.auth.base_user import AbstractBaseUser

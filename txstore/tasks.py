@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from monitoring.tasks import refuse_other_than_numbers
-from txstore import orders
 from txstore.celery import app
+from txstore.operations import orders
 
 
 @app.task(name="txstore.carry_out")

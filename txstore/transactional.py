@@ -26,8 +26,8 @@ from typing import ParamSpec, TypeVar, overload
 
 from nodes.client import Transaction
 from nodes.errors import StoreError
-from txstore.blocks import Blocks
 from txstore.client import cluster
+from txstore.client.blocks import Blocks
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from django.contrib import admin
 from django.urls import include, path, re_path
 from django.views.generic import RedirectView
 
-from txstore import docs_page, doubts_page, group_page, logins, nodes_page
+from txstore.accounts import logins
 from txstore.api import (
     catalog_views,
     document_views,
@@ -18,25 +18,26 @@ from txstore.api import (
     token_views,
     views,
 )
+from txstore.pages import docs, doubts, group, nodes
 
 admin.autodiscover()
 
 NODE_PAGES = [
-    path("", nodes_page.nodes, name="nodes"),
-    path("live/", nodes_page.nodes_live, name="nodes-live"),
-    path("<int:node>/add/", nodes_page.add, name="node-add"),
-    path("<int:node>/leave/", nodes_page.leave, name="node-leave"),
+    path("", nodes.nodes, name="nodes"),
+    path("live/", nodes.nodes_live, name="nodes-live"),
+    path("<int:node>/add/", nodes.add, name="node-add"),
+    path("<int:node>/leave/", nodes.leave, name="node-leave"),
 ]
 DOUBT_PAGES = [
-    path("", doubts_page.doubts, name="doubts"),
-    path("live/", doubts_page.doubts_live, name="doubts-live"),
-    path("databases/", doubts_page.databases_live, name="doubts-databases"),
-    path("<str:id>/resolve/", doubts_page.resolve, name="doubt-resolve"),
+    path("", doubts.doubts, name="doubts"),
+    path("live/", doubts.doubts_live, name="doubts-live"),
+    path("databases/", doubts.databases_live, name="doubts-databases"),
+    path("<str:id>/resolve/", doubts.resolve, name="doubt-resolve"),
 ]
 PASSWORD_PAGES = [path("login/", logins.login), path("password_change/", logins.change_password)]
 DOCS_PAGES = [
-    path("", docs_page.index, name="docs"),
-    path("<path:name>", docs_page.page, name="docs-page"),
+    path("", docs.index, name="docs"),
+    path("<path:name>", docs.page, name="docs-page"),
 ]
 urlpatterns = [
     path("", RedirectView.as_view(url="/admin/")),
@@ -67,7 +68,7 @@ urlpatterns = [
     path("docs/", include(DOCS_PAGES)),
     path("healthz", views.healthz),
     path("readyz", views.readyz),
-    path("admin/cluster/groups/", include([path("<str:name>/", group_page.group, name="group")])),
+    path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
     path("admin/in-doubt/", include(DOUBT_PAGES)),
     path("admin/", include(PASSWORD_PAGES)),

@@ -21,9 +21,9 @@ import msgspec
 from nodes import ids
 from nodes.client.asker import Asker
 from nodes.client.exchange import Answer
-from nodes.client.interactive import Interactive, retried
 from nodes.client.pool import Limits, Pool
 from nodes.client.questions import Question, ask, ask_fate
+from nodes.client.session import Interactive, retried
 from nodes.client.statements import Params, Rows, Steps, listed, statement
 from nodes.client.submission import Submission
 from nodes.client.surroundings import Address, Surroundings

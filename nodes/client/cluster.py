@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from nodes.client.calls import Calls
-from nodes.client.interactive import Interactive
+from nodes.client.session import Interactive
 from nodes.client.surroundings import Surroundings
 from nodes.client.threads import Threads, run
 from nodes.client.transaction import Transaction

@@ -8,7 +8,7 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from nodes.client.interactive import Interactive
+from nodes.client.session import Interactive
 from nodes.client.threads import run
 from nodes.requests import Begun, Reply
 

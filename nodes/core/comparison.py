@@ -1,4 +1,4 @@
-"""What replicas of a shard say to each other when they compare their rows (nodes/runtime/comparison.py).
+"""What replicas of a shard say to each other when they compare their rows (nodes/replicas/comparison.py).
 
 At a timestamp that is closed as of a slot, every replica that has applied the slot has the same rows, whatever it has
 applied since.

@@ -1,7 +1,7 @@
 """What a state machine may ask of its surroundings, and what its surroundings ask of it.
 
 A machine does nothing itself: it proposes entries, sends messages, asks for a read index or a timestamp. The host is
-the group's driver (nodes/runtime/group.py) or a test's.
+the group's driver (nodes/replicas/group.py) or a test's.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ transfer older than the one under way is not heard.
 A replica that has lost its store, but not its log, asks for a copy (`AskStore`) until it has one.
 
 *Invariants*: nothing is written out of order; a chunk of another transfer never joins this one.
-*Left out*: files, threads, and who is behind (nodes/runtime/transfer.py). The Raft paper, section 7.
+*Left out*: files, threads, and who is behind (nodes/replicas/transfer.py). The Raft paper, section 7.
 """
 
 from __future__ import annotations

@@ -12,15 +12,15 @@ from nodes.core.membership import NodeFacts
 from nodes.core.oracle import at_ms
 from nodes.core.roster import ADD, Order
 from nodes.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, fault
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.one_shot import HOME
+from nodes.gateway.ownership import EVERYBODY, PROGRAM
+from nodes.network.connection import Connection
+from nodes.reports import listing, notes
+from nodes.reports.survey import Survey, not_founded
 from nodes.requests import VALUES, Reply, Statement
-from nodes.runtime import listing, notes
-from nodes.runtime.connection import Connection
-from nodes.runtime.execution import HOME
-from nodes.runtime.gateway import Gateway
 from nodes.runtime.load import Load
 from nodes.runtime.messages import answers
-from nodes.runtime.ownership import EVERYBODY, PROGRAM
-from nodes.runtime.survey import Survey, not_founded
 from nodes.wire.ages import Ages
 from nodes.wire.credentials import CLIENT, OPERATOR, Secrets
 from nodes.wire.protocol import (

@@ -48,7 +48,7 @@ class Anew(msgspec.Struct, array_like=True, frozen=True, tag=195):
 
 
 class AskNodeStatus(msgspec.Struct, array_like=True, tag=65):
-    """One node to another: what do you know of yourself? (nodes/runtime/status.py)"""
+    """One node to another: what do you know of yourself? (nodes/reports/status.py)"""
 
     number: int
 
@@ -59,7 +59,7 @@ class NodeStatusIs(msgspec.Struct, array_like=True, tag=66):
 
 
 class AskNodeTransactions(msgspec.Struct, array_like=True, tag=70):
-    """Which transactions does your gateway remember, or which are in doubt at you? (nodes/runtime/pages.py)"""
+    """Which transactions does your gateway remember, or which are in doubt at you? (nodes/reports/transactions.py)"""
 
     number: int
     filter: str
@@ -90,7 +90,7 @@ class NodeTraceIs(msgspec.Struct, array_like=True, tag=73):
 
 
 class AskNodeDoubts(msgspec.Struct, array_like=True, tag=87):
-    """What do you know of these, which are in doubt somewhere? (nodes/runtime/doubts.py)"""
+    """What do you know of these, which are in doubt somewhere? (nodes/reports/doubts.py)"""
 
     number: int
     txns: list[bytes]

@@ -29,19 +29,19 @@ from nodes.core.membership import Members, Roster, facts_of
 from nodes.core.replicated_log import TICK_MS
 from nodes.errors import Corrupt, ReplicaStopped, Unavailable
 from nodes.helpers.nursery import Nursery
-from nodes.runtime import status
-from nodes.runtime.activity import LOST, REACHED
+from nodes.network.known_nodes import KnownNodes
+from nodes.network.transport import Transport
+from nodes.replicas.compaction import read_records
+from nodes.replicas.driver import Driver
+from nodes.replicas.router import place
+from nodes.reports import status
+from nodes.reports.activity import LOST, REACHED
+from nodes.reports.survey import Survey
 from nodes.runtime.clients import Clients
-from nodes.runtime.compaction import read_records
 from nodes.runtime.config import Config, ConfigError
-from nodes.runtime.driver import Driver
 from nodes.runtime.garbage import Garbage, collect_from_now_on
-from nodes.runtime.known_nodes import KnownNodes
 from nodes.runtime.messages import NODE_CODE, Boundaries, Boundary, clients, encode_record, payloads, peers
-from nodes.runtime.router import place
-from nodes.runtime.survey import Survey
 from nodes.runtime.ticker import Ticker
-from nodes.runtime.transport import Transport
 from nodes.runtime.world import RealWorld
 from nodes.storage.journal import Journal
 from nodes.storage.reserve import Reserve

@@ -130,7 +130,7 @@ class AskStatus(Asked, array_like=True, tag=7):
 
 
 class StatusIs(msgspec.Struct, array_like=True, tag=8):
-    """`status` is a plain dictionary, see nodes/runtime/status.py for its shape."""
+    """`status` is a plain dictionary, see nodes/reports/status.py for its shape."""
 
     number: int
     status: dict[str, Any]
@@ -164,7 +164,7 @@ class TraceIs(msgspec.Struct, array_like=True, tag=23):
 
 
 class KeepNotes(Asked, array_like=True, tag=24):
-    """Notes for traces (nodes/runtime/notes.py). Answered by NotesKept or Failed; a repeat changes no trace."""
+    """Notes for traces (nodes/reports/notes.py). Answered by NotesKept or Failed; a repeat changes no trace."""
 
     number: int
     notes: list[Note]

@@ -8,7 +8,7 @@ import pytest
 
 from monitoring import dashboard
 from nodes.errors import Unavailable
-from nodes.runtime import activity
+from nodes.reports import activity
 from tests.admin.conftest import NOW_MS, FakeCluster, group, node, status
 
 

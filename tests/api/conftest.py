@@ -220,7 +220,7 @@ def home(settings: Any, tmp_path: Path, db: None) -> Iterator[Path]:
     from django.core.cache import cache
 
     from txstore.api.auth import memory
-    from txstore.home import Home
+    from txstore.config.home import Home
 
     (tmp_path / "api-token").write_text(TOKEN + "\n")
     settings.HOME = Home(tmp_path)

@@ -21,7 +21,7 @@ from knox.models import AuthToken
 from tests.api.conftest import TOKEN, FakeCluster
 from tests.api.test_errors import check_problem
 from txstore.api import auth
-from txstore.home import write_whole
+from txstore.config.home import write_whole
 
 ANY = "/api/v1/tokens"
 

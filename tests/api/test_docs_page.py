@@ -10,7 +10,7 @@ import pytest
 from nodes.errors import ErrorInfo
 from tests.tidy import ROOT
 from txstore.api.errors import TABLE, problem
-from txstore.docs_page import Heading, _anchor
+from txstore.pages.docs import Heading, _anchor
 
 PAGES = {f"/{path.relative_to(ROOT).with_suffix('')}" for path in (ROOT / "docs").rglob("*.md")}
 

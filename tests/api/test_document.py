@@ -37,7 +37,7 @@ import django
 django.setup()
 import txstore.urls
 from txstore.api.openapi import document
-from txstore.docs_page import read
+from txstore.pages.docs import read
 answers = []
 threads = [threading.Thread(target=lambda: answers.append((document(), read("errors.md")))) for _ in range(16)]
 for thread in threads: thread.start()

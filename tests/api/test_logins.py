@@ -13,9 +13,10 @@ from django.test import Client
 
 from tests.api.conftest import FakeCluster
 from tests.api.test_errors import check_problem
-from txstore import attempts, environment
+from txstore.accounts import attempts
+from txstore.accounts.password_forms import ADDRESS, PERIOD_S, USER, USER_AT_ADDRESS
 from txstore.api.auth import WRONG_TOKENS
-from txstore.password_forms import ADDRESS, PERIOD_S, USER, USER_AT_ADDRESS
+from txstore.config import environment
 
 LOGIN, PASSWORD = "/admin/login/", "right-and-long"
 

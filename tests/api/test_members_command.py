@@ -12,8 +12,8 @@ from nodes.errors import NotFound, Unavailable
 from nodes.requests import Nodes
 from tests.api.conftest import FakeCluster, changing, status
 from tests.api.test_cluster_command import row, run
-from txstore import progress
 from txstore.models import Operation
+from txstore.operations import progress
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,8 @@ from kombu.exceptions import OperationalError
 from nodes.errors import Forbidden, OutcomeUnknown, Unavailable
 from nodes.requests import Nodes
 from tests.api.conftest import FakeCluster
-from txstore import audit, orders
 from txstore.models import Operation, Order
+from txstore.operations import audit, orders
 from txstore.tasks import carry_out
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import User
 
-from txstore import docs_page
+from txstore.pages import docs
 
 BEYOND = "9" * 30
 
@@ -37,7 +37,7 @@ def test_a_fault_of_the_server_is_no_fault_of_the_address(staff: Any, monkeypatc
     def fail(*_: Any) -> None:
         raise ValueError("a fault")
 
-    monkeypatch.setattr(docs_page, "whole", fail)
+    monkeypatch.setattr(docs, "whole", fail)
     assert staff.get("/docs/").status_code == 500
-    monkeypatch.setattr(docs_page, "whole", lambda *_: {}["nothing"])
+    monkeypatch.setattr(docs, "whole", lambda *_: {}["nothing"])
     assert staff.get("/docs/?p=1").status_code == 500

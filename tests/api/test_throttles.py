@@ -12,8 +12,8 @@ from knox.models import AuthToken
 
 from tests.api.conftest import FakeCluster
 from tests.api.test_errors import check_problem
-from txstore import api_settings
 from txstore.api.throttles import CallerThrottle
+from txstore.config import api_settings
 
 ONE = {"statements": [{"sql": "SELECT 1"}]}
 

@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 from nodes.client import Cluster
 from nodes.errors import StoreError
 from nodes.runtime.node import MUST_NOT_RUN
-from txstore.home import Home, Shape
+from txstore.config.home import Home, Shape
 
 ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"

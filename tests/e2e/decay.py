@@ -30,7 +30,7 @@ from tests.e2e.cluster import NotReady, kept_if_failed
 from tests.e2e.histories import FaultyCluster
 from tests.e2e.kill import Conductor, Round
 from tests.e2e.small_disk import filled, mounted
-from txstore.home import Home
+from txstore.config.home import Home
 
 FAULT_S = 6.0
 HEALS_S = 60.0  # more is a violation

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from nodes.core.paxos.ballots import node_of
-from nodes.runtime.activity import LEADS
+from nodes.reports.activity import LEADS
 from tests.e2e.cluster import LocalCluster, NotReady, number_of
 
 Status = dict[str, Any]

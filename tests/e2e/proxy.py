@@ -3,7 +3,7 @@ messages at a time, as the cores have to bear it. Delayed ones are overtaken by 
 
 Nodes know each other by the proxies' addresses and listen on their own, which clients dial. The handshake of a
 connection goes through as it is, and so does all that a node answers on it: what nodes say to each other goes the way
-of the dialler (nodes/runtime/transport.py).
+of the dialler (nodes/network/transport.py).
 """
 
 from __future__ import annotations

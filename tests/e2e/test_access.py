@@ -13,7 +13,7 @@ from tests.e2e.logs import faults
 from tests.e2e.rest import PATH, Answer, Door, check_problem
 from tests.e2e.test_supervisor import eventually
 from tests.e2e.web import WebServer
-from txstore.home import Home
+from txstore.config.home import Home
 
 # What an operator does on the admin pages: three users, their tokens, and one token that has expired.
 MAKE_USERS = """

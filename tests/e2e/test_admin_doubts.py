@@ -13,8 +13,8 @@ from playwright.sync_api import expect
 
 from nodes.client import Cluster
 from nodes.errors import OutcomeUnknown, StoreError
+from nodes.replicas.router import place
 from nodes.requests import ABORTED, COMMITTED, IN_DOUBT, Transaction
-from nodes.runtime.router import place
 from nodes.sql.keys import shard_of_slot, shard_slot
 from tests.e2e import browser as browsers
 from tests.e2e.browser import Window

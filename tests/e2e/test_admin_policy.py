@@ -12,7 +12,7 @@ from tests.e2e.browser import Window
 from tests.e2e.cluster import LocalCluster
 from tests.e2e.load import open_bank, transfer
 from tests.e2e.web import WebServer
-from txstore.docs_page import SHOWN, files
+from txstore.pages.docs import SHOWN, files
 
 # One row of each list that only Celery or an operator fills.
 ROWS = """

@@ -28,7 +28,7 @@ from tests.e2e.rest import Door
 from tests.e2e.test_supervisor import eventually, is_alive
 from tests.e2e.test_up import READY_S, Up, node_pid, ports, processes_of
 from tests.receiver import Receiver, receiving
-from txstore.home import Home
+from txstore.config.home import Home
 
 SHOWN_S = 15.0
 AWAY_S = 14.0

@@ -18,7 +18,7 @@ from nodes.wire.credentials import CLIENT, NODE, OPERATOR
 from tests.e2e import bank
 from tests.e2e.cluster import LocalCluster
 from tests.runtime.scene import refusal
-from txstore.home import Home
+from txstore.config.home import Home
 
 ROLES = (NODE, CLIENT, OPERATOR)
 TERM = 10_000

@@ -17,7 +17,7 @@ from nodes.errors import BadRequest
 from tests.e2e.cluster import ROOT
 from tests.e2e.test_supervisor import eventually
 from tests.e2e.test_up import Up, node_pid, ports
-from txstore.home import Home
+from txstore.config.home import Home
 
 CLAIMS = 6
 

@@ -22,7 +22,7 @@ from tests.e2e.rest import Door
 from tests.e2e.test_checks import end, refuse_bad_logs
 from tests.e2e.test_supervisor import eventually
 from tests.e2e.test_up import READY_S, Up, ports
-from txstore.home import Home, Shape
+from txstore.config.home import Home, Shape
 
 # What web, worker and beat do to the file, without pauses: a run of each check, sessions, the schedule, thinning.
 WRITER = """

@@ -25,7 +25,7 @@ from nodes.errors import StoreError
 from tests import postgres
 from tests.e2e import composition, containers, image
 from tests.e2e.cluster import unready
-from txstore.home import Shape
+from txstore.config.home import Shape
 
 DEFAULT = Shape()
 TABLE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)"

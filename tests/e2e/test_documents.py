@@ -19,7 +19,7 @@ import pytest
 from nodes.client import Cluster, Transaction, aio
 from tests.e2e.cluster import ROOT, LocalCluster
 from txstore import store
-from txstore.home import Home
+from txstore.config.home import Home
 
 DOCS = ROOT / "docs"
 # A block in a language, and the block without one that follows it with nothing between: what it prints.

@@ -20,7 +20,7 @@ from tests.e2e.test_documents import EXAMPLE
 from tests.e2e.test_supervisor import eventually
 from tests.e2e.test_up import READY_S, ports
 from tests.postgres import Server
-from txstore.home import Home
+from txstore.config.home import Home
 
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
 # What a user may have of the same names. The server must not find it, though the user stands right beside it.
@@ -55,7 +55,7 @@ try:
     move(1, 2, 7)
 except ConstraintViolation:
     print(cluster().query("SELECT id, coins FROM purses ORDER BY id")[:])
-print([name for name in ("txstore.settings", "txstore.models", "txstore.home") if name in sys.modules])
+print([name for name in ("txstore.settings", "txstore.models", "txstore.config.home") if name in sys.modules])
 """
 
 

@@ -15,11 +15,11 @@ import pytest
 
 from nodes.client import Cluster
 from nodes.errors import HAPPENED, UNKNOWN, BadRequest, NotFound, StoreError
-from nodes.runtime.known_nodes import GONE_S
+from nodes.network.known_nodes import GONE_S
 from nodes.runtime.node import MUST_NOT_RUN
 from tests.e2e import bank
 from tests.e2e.cluster import LocalCluster
-from txstore import members
+from txstore.operations import members
 
 WAIT_S = 60.0
 MOVERS = 4

@@ -18,7 +18,7 @@ from tests.e2e.browser import Window
 from tests.e2e.cluster import ROOT, LocalCluster, served
 from tests.e2e.web import RestClient, WebServer
 from tests.sim.planted.hunt import PATCHES, copy_with
-from txstore.home import Home, Shape
+from txstore.config.home import Home, Shape
 
 RUNS = 8
 

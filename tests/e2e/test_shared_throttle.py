@@ -14,7 +14,7 @@ from tests.e2e.logs import faults
 from tests.e2e.redis import Redis, redis_server
 from tests.e2e.rest import Door, check_problem
 from tests.e2e.web import WebServer
-from txstore.password_forms import USER_AT_ADDRESS
+from txstore.accounts.password_forms import USER_AT_ADDRESS
 
 
 @pytest.fixture

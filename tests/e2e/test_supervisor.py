@@ -21,7 +21,7 @@ from tests.e2e.small_disk import filled, mounted
 SUPERVISOR = """
 import json, os, sys
 from pathlib import Path
-from txstore import supervisor
+from txstore.machine import supervisor
 
 supervisor.STOP_S = float(sys.argv[2])
 supervisor.LOG_BYTES_MAX = 100_000
@@ -47,7 +47,7 @@ while True:
 FORKS = """
 import os, signal
 from pathlib import Path
-from txstore.supervisor import die_with_parent
+from txstore.machine.supervisor import die_with_parent
 parent = os.getpid()
 child = os.fork()
 if child == 0:

@@ -17,8 +17,8 @@ import pytest
 from tests.e2e.cluster import ROOT, free_ports
 from tests.e2e.rest import Door
 from tests.e2e.test_supervisor import eventually, is_alive
-from txstore.home import Home
-from txstore.up import is_free
+from txstore.config.home import Home
+from txstore.machine.up import is_free
 
 READY_S = 60.0
 

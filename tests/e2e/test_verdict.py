@@ -24,7 +24,7 @@ from tests.e2e.test_checks import PATH, Watch, end, now, stopped_without_a_lock,
 from tests.e2e.test_supervisor import eventually
 from tests.e2e.test_up import READY_S, Up, node_pid, ports
 from tests.receiver import receiving
-from txstore.home import Home
+from txstore.config.home import Home
 
 CLUSTER, LIST = "/admin/cluster/live/", "/admin/monitoring/standing/"
 MOVE = "UPDATE txstore_canary SET turns = turns + $1 WHERE id = 8"

@@ -15,7 +15,7 @@ from typing import Any
 from nodes.errors import HAPPENED, UNKNOWN
 from tests.e2e import proof
 from tests.e2e.cluster import HOST, ROOT, LocalCluster, free_ports, tied_to_us
-from txstore.home import Home
+from txstore.config.home import Home
 
 PATH = "/api/v1/transactions"
 PATIENCE_S = 30.0

@@ -1,4 +1,4 @@
-"""Wide statuses as a cluster would give them (nodes/runtime/status.py), made up piece by piece."""
+"""Wide statuses as a cluster would give them (nodes/reports/status.py), made up piece by piece."""
 
 from __future__ import annotations
 

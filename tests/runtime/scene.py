@@ -15,7 +15,7 @@ from typing import Any
 from nodes.client.connection import Connection as ClientConnection
 from nodes.client.threads import Threads, run
 from nodes.errors import AuthenticationFailed
-from nodes.runtime.transport import Connection, Limits, Transport
+from nodes.network.transport import Connection, Limits, Transport
 from nodes.wire.codec import Codec
 from nodes.wire.frames import FORMAT, LENGTH_BYTES, Splitter, encode_frame
 from nodes.wire.handshake import CLIENT, NODE, OPERATOR, Handshake, Hello, decode_last_words

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.runtime.activity import (
+from nodes.reports.activity import (
     ABORTED,
     CHANGES_KEPT,
     COMMITTED,

@@ -6,7 +6,7 @@ import pytest
 
 from nodes.core.oracle import at_ms
 from nodes.errors import BadRequest
-from nodes.runtime.as_of import AsOf, parse
+from nodes.gateway.as_of import AsOf, parse
 
 NOON_MS = 1_795_780_800_000  # 2026-11-27T12:00:00Z
 

@@ -11,9 +11,9 @@ import pytest
 
 from nodes import ids
 from nodes.errors import ErrorInfo, StoreError, Unavailable
+from nodes.gateway.one_shot import HOME
 from nodes.requests import Reply, Request, Statement
 from nodes.runtime.clients import Clients
-from nodes.runtime.execution import HOME
 from nodes.runtime.load import Load
 from nodes.runtime.messages import answers
 from nodes.wire.credentials import CLIENT, OPERATOR

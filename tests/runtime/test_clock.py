@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from nodes.runtime.clock import Clock
+from nodes.replicas.clock import Clock
 
 NOON_MS, HOUR_MS = 1_700_000_000_000, 3_600_000
 

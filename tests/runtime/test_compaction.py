@@ -9,7 +9,7 @@ from nodes.constants import Constants
 from nodes.core.entry import Entry
 from nodes.core.paxos.messages import AcceptRecord, ChosenRecord, LearntRecord, PromiseRecord, Trimmed
 from nodes.core.raft.messages import Compacted, HardState, LogSuffix
-from nodes.runtime.compaction import LIGHT_ENTRIES, LOOK_TICKS, URGED_LOOKS, Compaction, read_records
+from nodes.replicas.compaction import LIGHT_ENTRIES, LOOK_TICKS, URGED_LOOKS, Compaction, read_records
 from nodes.runtime.messages import Anew, Boundaries, Boundary, decode_record, encode_record
 
 BUSY, IDLE = 1, 2

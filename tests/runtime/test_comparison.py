@@ -11,7 +11,7 @@ import pytest
 from nodes.core.comparison import Compared, Differs
 from nodes.core.digests import Digest
 from nodes.core.membership import founded
-from nodes.runtime.comparison import Comparison
+from nodes.replicas.comparison import Comparison
 
 A, B, C = (Digest(letter, 0) for letter in (b"a", b"b", b"c"))
 NUMBER = 7

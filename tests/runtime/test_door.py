@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from nodes.client.connection import Unreachable
-from nodes.runtime.connection import Limits
-from nodes.runtime.door import FOR_FILES, FOR_NODES
+from nodes.network.connection import Limits
+from nodes.network.listener import FOR_FILES, FOR_NODES
 from tests.runtime.scene import Scene, ask, enter, is_whole, must_be_closed, running, stranger
 
 FEW = Limits(retry_first_s=0.01, retry_most_s=0.1, strangers=3, clients=2)

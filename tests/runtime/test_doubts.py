@@ -11,8 +11,8 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.entries import DecideTxn
 from nodes.core.txn.shard import Shard
+from nodes.reports import doubts
 from nodes.requests import Decision, Doubt, LocksOn
-from nodes.runtime import doubts
 from nodes.runtime.messages import DoubtFacts, NodeDoubtsAre
 
 HELD, WAITS, LATER = (ids.mint(n << 16, n, 1, n, "c1", b"abc") for n in (1, 2, 3))

@@ -13,9 +13,9 @@ from nodes import ids
 from nodes.core.txn.attempt import Aborted, Committed, Unknown
 from nodes.core.txn.messages import ENDED, Refused
 from nodes.errors import StoreError
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.one_shot import Execution
 from nodes.requests import ABORTED, COMMITTED, Request, Statement
-from nodes.runtime.execution import Execution
-from nodes.runtime.gateway import Gateway
 
 TXN = ids.mint(1 << 20, 2, 1, 1, "c1", b"cluster 1")
 

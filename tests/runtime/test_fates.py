@@ -9,10 +9,10 @@ import pytest
 from nodes import ids
 from nodes.core.txn.messages import FateKnown
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
+from nodes.gateway.inquiries import GATEWAY_SHARE, GATEWAY_TICKS, Inquiries
+from nodes.gateway.relays import AGAIN_TICKS, Relays
 from nodes.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Fate
-from nodes.runtime.inquiries import GATEWAY_SHARE, GATEWAY_TICKS, Inquiries
 from nodes.runtime.messages import GatewayTells, Relay, Relayed
-from nodes.runtime.relays import AGAIN_TICKS, Relays
 from nodes.wire.protocol import COMMIT, RUN, Within
 
 CLUSTER = b"cluster 1"

@@ -11,8 +11,8 @@ from msgspec import Raw, msgpack
 from nodes.core.oracle import at_ms
 from nodes.core.txn.messages import BEHIND, STALE, AskClosed, ClosedIs, SnapshotRead, SnapshotRefused, SnapshotRows
 from nodes.errors import BadRequest
-from nodes.runtime.as_of import AsOf
-from nodes.runtime.follower_reads import (
+from nodes.gateway.as_of import AsOf
+from nodes.gateway.follower_reads import (
     GIVEN_UP_TICKS,
     LEAST_TICKS,
     MOST_TICKS,
@@ -22,7 +22,7 @@ from nodes.runtime.follower_reads import (
     FollowerRead,
     Wanted,
 )
-from nodes.runtime.reads import Reads
+from nodes.gateway.reads import Reads
 from nodes.sql.schema import Fragment, ShardRows
 
 TICK_MS = 50

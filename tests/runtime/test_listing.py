@@ -10,10 +10,10 @@ import pytest
 
 from nodes.core.txn.messages import CatalogIs
 from nodes.errors import StoreError, Unavailable
+from nodes.gateway.catalog import Catalog
+from nodes.gateway.questions import FreshCatalog
+from nodes.reports import listing
 from nodes.requests import Table, TableColumn
-from nodes.runtime import listing
-from nodes.runtime.catalog import Catalog
-from nodes.runtime.questions import FreshCatalog
 from nodes.sql.ddl import SYSTEM_TABLE
 from nodes.sql.keys import shard_of_slot, slots_of_shard
 from nodes.sql.schema import SHARD_SLOTS, CheckDef, ColumnDef, TableDef

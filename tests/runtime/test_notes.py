@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from nodes import ids
+from nodes.reports.notes import LAST_US, MOST_CHARACTERS
+from nodes.reports.trace import Trace
 from nodes.requests import MOST_NOTES, Note, Step
 from nodes.runtime.clients import Clients
 from nodes.runtime.messages import answers
-from nodes.runtime.notes import LAST_US, MOST_CHARACTERS
-from nodes.runtime.trace import Trace
 from nodes.wire.credentials import CLIENT
 from nodes.wire.protocol import Failed, KeepNotes, NotesKept
 

@@ -12,13 +12,13 @@ from nodes import ids
 from nodes.constants import Constants
 from nodes.core.oracle import at_ms
 from nodes.errors import Conflict, Forbidden, StoreError
+from nodes.gateway.inquiries import Inquiries
+from nodes.gateway.keyed import keyed
+from nodes.gateway.ownership import EVERYBODY, PROGRAM, foreign, key_of
+from nodes.gateway.sessions import Interactive
 from nodes.requests import Begun, Request, Statement
 from nodes.runtime.clients import Clients
-from nodes.runtime.inquiries import Inquiries
-from nodes.runtime.interactive import Interactive
-from nodes.runtime.keyed import keyed
 from nodes.runtime.messages import answers
-from nodes.runtime.ownership import EVERYBODY, PROGRAM, foreign, key_of
 from nodes.wire.ages import Ages
 from nodes.wire.credentials import CLIENT, OPERATOR
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Begin, Call, Failed, Within

@@ -1,4 +1,4 @@
-"""What a node hears of who joined, before and after that is chosen (nodes/runtime/placement.py)."""
+"""What a node hears of who joined, before and after that is chosen (nodes/replicas/placement.py)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from nodes import ids
 from nodes.core.membership import Configuration, Members, NodeFacts, Roster, founded, with_learner
+from nodes.replicas.placement import SYSTEM, Placement
+from nodes.replicas.router import Router
 from nodes.runtime.messages import MembersAre
-from nodes.runtime.placement import SYSTEM, Placement
-from nodes.runtime.router import Router
 
 N4 = NodeFacts(4, b"i4", "127.0.0.1", 7104)
 

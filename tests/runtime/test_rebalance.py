@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.runtime.rebalance import MOST_DOUBLED, PATIENCE, Rebalance
+from nodes.replicas.rebalance import MOST_DOUBLED, PATIENCE, Rebalance
 
 AFTER = 10
 

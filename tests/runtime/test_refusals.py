@@ -21,7 +21,7 @@ from nodes.core.txn.messages import (
     Refused,
 )
 from nodes.errors import DID_NOT_HAPPEN, Conflict, ConflictInfo, ErrorInfo
-from nodes.runtime.refusals import CAUSES, MOST_CHARACTERS, cause_of, error_of
+from nodes.gateway.refusals import CAUSES, MOST_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
 from nodes.sql.schema import ColumnDef, TableDef
 

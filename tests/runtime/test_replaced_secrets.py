@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.runtime import transport
+from nodes.network import transport
 from nodes.wire.credentials import CLIENT, NODE
 from tests.runtime.scene import SECRETS, Scene, enter, messages, running
 

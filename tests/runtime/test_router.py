@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from nodes.runtime.router import Router, place
+from nodes.replicas.router import Router, place
 
 SIZES = [(n, s, r) for n, s, r in product(range(1, 8), (1, 3, 6), (1, 3, 5)) if r <= n]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodes.core.membership import NodeFacts
-from nodes.runtime import status
+from nodes.reports import status
 
 NEWCOMER = NodeFacts(4, b"\x05" * 16, "::1", 7104)
 ADDRESSES = {1: ("127.0.0.1", 7101), 2: ("127.0.0.1", 7102)}

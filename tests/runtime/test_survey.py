@@ -10,6 +10,8 @@ import pytest
 from nodes import ids
 from nodes.core.membership import Members
 from nodes.errors import BadRequest, NotFound, StoreError, Unavailable
+from nodes.reports.survey import REMARKABLE_TICKS, WAIT_S, Survey
+from nodes.reports.trace import Record
 from nodes.requests import Fate, Step, Trace, Transactions
 from nodes.runtime.messages import (
     AskNodeStatus,
@@ -19,8 +21,6 @@ from nodes.runtime.messages import (
     NodeTraceIs,
     NodeTransactionsAre,
 )
-from nodes.runtime.survey import REMARKABLE_TICKS, WAIT_S, Survey
-from nodes.runtime.trace import Record
 from tests.runtime.test_pages import transaction
 
 TXN = transaction(1)

@@ -10,10 +10,10 @@ import pytest
 from nodes import ids
 from nodes.core.txn import steps
 from nodes.core.txn.messages import WOUNDED
+from nodes.reports import trace as traces
+from nodes.reports.trace import Record, Trace
+from nodes.reports.transactions import FIRST_PAGE, rank
 from nodes.requests import ABORTED, ACTIVE, COMMITTED, NEWEST, SLOW, UNDECIDED, Statement, Step, Transaction
-from nodes.runtime import trace as traces
-from nodes.runtime.pages import FIRST_PAGE, rank
-from nodes.runtime.trace import Record, Trace
 
 NODE = 2
 SECRET = "Grace Hopper"

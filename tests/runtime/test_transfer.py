@@ -9,7 +9,7 @@ from typing import Any
 
 from nodes.constants import Constants
 from nodes.core.transfer import AskStore, Chunk, ChunkTaken
-from nodes.runtime.transfer import FORGOTTEN_TICKS, Transfer
+from nodes.replicas.transfer import FORGOTTEN_TICKS, Transfer
 
 STORE = b"all of it"
 LAGGARD = 2

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 import uvloop
 
-from nodes.runtime.transport import Connection, Limits
+from nodes.network.transport import Connection, Limits
 from nodes.wire.frames import encode_frame
 from nodes.wire.handshake import CLIENT, NODE
 from tests.runtime.scene import (

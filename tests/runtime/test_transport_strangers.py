@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nodes.runtime import sparing
+from nodes.network import throttled_log
 from nodes.wire.credentials import CLIENT, NODE, OPERATOR
 from nodes.wire.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, encode_frame
 from tests.runtime.scene import (
@@ -95,7 +95,7 @@ def test_garbage_from_strangers_closes_only_their_connections(play: Scene) -> No
                 writer.write(garbage)
                 await must_be_closed(reader)
                 writer.close()
-            assert len(n1.lines) == sparing.LINES  # strangers must not fill the log
+            assert len(n1.lines) == throttled_log.LINES  # strangers must not fill the log
             await is_whole(n1)
             assert n1.lost == []
 

@@ -16,7 +16,7 @@ from tests.sim.coverage import count
 from tests.sim.truth import demand
 
 if TYPE_CHECKING:
-    from nodes.runtime.driver import Driver
+    from nodes.replicas.driver import Driver
     from tests.sim.cluster import Cluster
 
 AGES = "19 ages"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from nodes.core.oracle import COUNTED_MS, at_ms
 from nodes.core.txn.coordinator import RESERVATION_MS
-from nodes.runtime.driver import ORACLE_GROUP
+from nodes.replicas.driver import ORACLE_GROUP
 from tests.sim.timeline import MS
 from tests.sim.truth import demand
 

@@ -23,11 +23,11 @@ from nodes.core.founding import Boot, Founding
 from nodes.core.membership import Roster
 from nodes.core.replicated_log import TICK_MS
 from nodes.errors import Corrupt
-from nodes.runtime.compaction import read_records
-from nodes.runtime.driver import Driver
+from nodes.replicas.compaction import read_records
+from nodes.replicas.driver import Driver
+from nodes.replicas.router import place
 from nodes.runtime.messages import NODE_CODE, Boundaries, encode_record, peers
 from nodes.runtime.node import DISK_TICKS
-from nodes.runtime.router import place
 from nodes.storage.reserve import LOW_BYTES
 from tests.sim.coverage import count
 from tests.sim.disk import Died, SimDisk

@@ -37,20 +37,20 @@ from nodes.core.txn.shard import Shard
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.snapshots import Snapshots
 from nodes.errors import SnapshotTooOld
+from nodes.gateway.follower_reads import ClosedTimestamps, FollowerRead
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.one_shot import Execution
+from nodes.gateway.open_transaction import OpenTransaction
+from nodes.gateway.snapshot import SnapshotRun
+from nodes.replicas.building import Builder
+from nodes.replicas.compaction import Compaction
+from nodes.replicas.disk_watch import DiskWatch
+from nodes.replicas.group import Group
+from nodes.replicas.placement import Placement
+from nodes.replicas.rebalance import Rebalance
+from nodes.replicas.transfer import Transfer
 from nodes.requests import ABORTED, ACTIVE, COMMITTED
-from nodes.runtime.building import Builder
-from nodes.runtime.compaction import Compaction
-from nodes.runtime.disk_watch import DiskWatch
-from nodes.runtime.execution import Execution
-from nodes.runtime.follower_reads import ClosedTimestamps, FollowerRead
-from nodes.runtime.gateway import Gateway
-from nodes.runtime.group import Group
 from nodes.runtime.messages import Anew, GatewayTells, decode_record
-from nodes.runtime.open_transaction import OpenTransaction
-from nodes.runtime.placement import Placement
-from nodes.runtime.rebalance import Rebalance
-from nodes.runtime.snapshot import SnapshotRun
-from nodes.runtime.transfer import Transfer
 from tests.sim.categories import CATEGORIES
 
 counted: Counter[str] = Counter()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from nodes.core.replicated_log import Point, Timing
 from nodes.errors import Corrupt
-from nodes.runtime.compaction import read_records
+from nodes.replicas.compaction import read_records
 from nodes.storage.journal import GONE_SEGMENTS, RETRY_S, Journal
 from nodes.storage.segments import Segment
 from tests.sim.coverage import count

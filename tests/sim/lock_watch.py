@@ -23,7 +23,7 @@ from nodes.core.txn.evaluated import planned_locks
 from nodes.core.txn.messages import Wound
 from nodes.core.txn.participant import WOUND_AGAIN_TICKS, Participant
 from nodes.core.txn.states import ASKING, ENDING, LOCKING, STATE_NAMES, Active
-from nodes.runtime.group import Group
+from nodes.replicas.group import Group
 from nodes.sql.schema import CATALOG_TABLE, TableDef
 from tests.sim.age_watch import AgeWatch
 from tests.sim.coverage import count

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nodes.core.membership import Roster
-from nodes.runtime.known_nodes import KnownNodes
+from nodes.network.known_nodes import KnownNodes
 from nodes.runtime.messages import LOG_MESSAGES, peers
 from tests.sim.timeline import MS, SECOND
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from nodes.replicas.driver import Driver
 from nodes.requests import Begun
-from nodes.runtime.driver import Driver
 from nodes.wire.protocol import Within
 from tests.sim.operations import Steps, statement
 from tests.sim.simulation import Simulation

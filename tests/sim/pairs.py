@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 from nodes.core.txn import participant
 from nodes.core.txn.messages import Execute, Outcome, SnapshotRead
 from nodes.errors import UNKNOWN, SnapshotTooOld, StoreError
+from nodes.replicas.driver import Driver
 from nodes.requests import Reply, Statement
-from nodes.runtime.driver import Driver
 from tests.sim.cluster import Life
 from tests.sim.coverage import count
 from tests.sim.operations import READS, STATEMENTS, Operation, Steps

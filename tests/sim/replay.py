@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.errors import SnapshotTooOld, StoreError, Unavailable
+from nodes.gateway.as_of import AsOf
+from nodes.gateway.reads import Rows
+from nodes.gateway.snapshot import SnapshotRun
 from nodes.helpers.tasks import decode_rows
-from nodes.runtime.as_of import AsOf
-from nodes.runtime.driver import Driver
-from nodes.runtime.group import Group
-from nodes.runtime.reads import Rows
-from nodes.runtime.snapshot import SnapshotRun
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.storage.sqlite import SqliteEngine
 from tests.sim import phrases

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.runtime.driver import Driver
+from nodes.replicas.driver import Driver
 
 
 def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:

@@ -11,8 +11,8 @@ import re
 from typing import Any
 
 from nodes.errors import ExpectationFailed, StoreError
+from nodes.gateway.catalog import Catalog
 from nodes.requests import Result, Statement
-from nodes.runtime.catalog import Catalog
 from nodes.sql.bound import Bound
 from nodes.sql.plan import SYSTEM_TABLES, PlanCache
 from nodes.sql.schema import CreateTable, Fragment, Image, ShardRows

@@ -14,8 +14,8 @@ from nodes import ids
 from nodes.constants import Constants
 from nodes.core.txn import evaluated, participant
 from nodes.errors import StoreError
+from nodes.replicas.driver import Driver
 from nodes.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
-from nodes.runtime.driver import Driver
 from nodes.storage.sqlite import SqliteEngine
 from tests.sim import coverage, dependencies, history, key_checks, phrases, rest
 from tests.sim.cluster import Cluster, Life

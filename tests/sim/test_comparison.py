@@ -6,8 +6,8 @@ import pytest
 
 from nodes import ids
 from nodes.core.engine import Engine
-from nodes.runtime.comparison import EVERY_TICKS
-from nodes.runtime.driver import Driver
+from nodes.replicas.comparison import EVERY_TICKS
+from nodes.replicas.driver import Driver
 from nodes.storage.sqlite import SqliteEngine
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND

@@ -13,8 +13,8 @@ from nodes.constants import Constants
 from nodes.core.oracle import at_ms
 from nodes.core.txn.shard_state import ShardState
 from nodes.errors import DID_NOT_HAPPEN, BadRequest, StoreError, Unavailable
+from nodes.replicas.driver import Driver
 from nodes.requests import Reply, Request, Statement
-from nodes.runtime.driver import Driver
 from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.cluster import NODES
 from tests.sim.opened import begun

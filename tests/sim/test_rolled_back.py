@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from nodes.errors import DID_NOT_HAPPEN, TransactionAborted
+from nodes.replicas.driver import Driver
 from nodes.requests import ABORTED, Begun, Fate, Reply
-from nodes.runtime.driver import Driver
 from nodes.wire.protocol import COMMIT, ROLLBACK, RUN, Within
 from tests.sim.cluster import NODES
 from tests.sim.operations import statement

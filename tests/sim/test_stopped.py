@@ -12,8 +12,8 @@ from nodes.core.txn.messages import PREPARE
 from nodes.core.txn.shard import Shard
 from nodes.core.txn.shard_state import FLUSH_TICKS
 from nodes.errors import ReplicaStopped
-from nodes.runtime.driver import Driver
-from nodes.runtime.group import Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.sql.schema import Fragment
 from tests.core.txn.scene import execute
 from tests.sim.operations import shard_of

@@ -15,11 +15,11 @@ from nodes.core.txn.attempt import Attempt
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry
 from nodes.errors import StoreError
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.open_transaction import OpenTransaction
+from nodes.replicas.driver import ORACLE_GROUP, Driver
+from nodes.replicas.group import Group
 from nodes.requests import COMMITTED, Reply
-from nodes.runtime.driver import ORACLE_GROUP, Driver
-from nodes.runtime.gateway import Gateway
-from nodes.runtime.group import Group
-from nodes.runtime.open_transaction import OpenTransaction
 from tests.sim.age_watch import AgeWatch
 from tests.sim.clock_watch import ClockWatch
 from tests.sim.lock_watch import LOOK_EVERY, LockWatch

@@ -34,7 +34,7 @@ from rest_framework.exceptions import AuthenticationFailed, Throttled
 from rest_framework.request import Request
 
 from nodes.errors import Unavailable
-from txstore.attempts import Attempt, Limit, address_of
+from txstore.accounts.attempts import Attempt, Limit, address_of
 from txstore.web.callers import USER
 
 ADMIN = "admin"

@@ -8,9 +8,9 @@ from __future__ import annotations
 from nodes import ids
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
 from nodes.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, MOST_TRANSACTIONS, UNDECIDED
-from txstore import members
 from txstore.api import errors, listings, paging, shapes, tokens
 from txstore.api.shapes import AGE, COUNT, TIME, TIMEOUT_MS, TRANSACTION_ID, Schema, listed, record, ref
+from txstore.operations import members
 
 VALUES = """
 | SQL | in a reply | in a request |

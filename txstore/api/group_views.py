@@ -5,13 +5,13 @@ from __future__ import annotations
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from txstore import audit
 from txstore.api.components import GROUP_PATTERN
 from txstore.api.openapi import described, path_parameter
 from txstore.api.serializers import leadership_to_json, read_node
 from txstore.api.store_view import StoreView
 from txstore.models import OPERATE
-from txstore.orders import give
+from txstore.operations import audit
+from txstore.operations.orders import give
 
 GROUP = path_parameter("group", {"type": "string", "pattern": GROUP_PATTERN})
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from txstore import audit, store
+from txstore import store
 from txstore.api import examples
 from txstore.api.interactive import (
     NAME_PATTERN,
@@ -24,6 +24,7 @@ from txstore.api.permissions import ENDING, ends_foreign
 from txstore.api.serializers import read_id, read_nothing, read_timeout, reply_to_json
 from txstore.api.shapes import TRANSACTION_ID
 from txstore.api.store_view import StoreView
+from txstore.operations import audit
 
 ID = path_parameter("id", TRANSACTION_ID)
 NAME = path_parameter("name", {"type": "string", "pattern": NAME_PATTERN})

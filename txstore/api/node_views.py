@@ -11,14 +11,15 @@ from rest_framework.response import Response
 
 from nodes import ids
 from nodes.errors import NotFound
-from txstore import audit, store
+from txstore import store
 from txstore.api.components import NODE
 from txstore.api.openapi import OpenApiParameter, described, path_parameter
 from txstore.api.serializers import member_to_json, ordered_to_json, read_flag, read_node, read_timeout
 from txstore.api.store_view import StoreView
-from txstore.members import members
 from txstore.models import OPERATE, READ
-from txstore.orders import give
+from txstore.operations import audit
+from txstore.operations.members import members
+from txstore.operations.orders import give
 
 WHICH = path_parameter("node", {**NODE, "maximum": ids.MAX_NODE})
 FEWER = OpenApiParameter(

@@ -21,7 +21,7 @@ from nodes.errors import BadRequest, ConflictInfo, NotFound, TooLarge
 from nodes.json_values import result_to_json, time_to_json, untyped_to_json
 from nodes.requests import MOST_STALENESS_MS, Fate, Leadership, Nodes, Reply, Request, Statement, Value
 from txstore.databases.models import NAME_PATTERN
-from txstore.members import GONE, LEAVING, MEMBER, Member
+from txstore.operations.members import GONE, LEAVING, MEMBER, Member
 
 MAX_STATEMENTS = 1_000
 DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS = 10_000, 60_000

@@ -13,7 +13,7 @@ from rest_framework.response import Response
 from monitoring.health import verdict
 from monitoring.verdicts import FAIL
 from nodes.errors import BadRequest, ErrorInfo, Forbidden
-from txstore import audit, store
+from txstore import store
 from txstore.api import errors, examples, traces
 from txstore.api.components import ID_OR_KEY
 from txstore.api.interactive import begun_to_json, is_interactive, read_begin
@@ -31,6 +31,7 @@ from txstore.api.serializers import (
 from txstore.api.store_view import StoreView
 from txstore.databases.transaction import transact
 from txstore.models import READ, WRITE
+from txstore.operations import audit
 
 WITHIN = ("run_statements", "savepoint", "commit", "rollback", "fate")
 ID = path_parameter("id", ID_OR_KEY)

@@ -25,7 +25,7 @@ from nodes.errors import DID_NOT_HAPPEN, StoreError
 from txstore.atomic.coordinator import Call, block, is_open
 from txstore.atomic.databases import sqlstate
 from txstore.atomic.snapshot import one_moment
-from txstore.blocks import Blocks
+from txstore.client.blocks import Blocks
 
 P = ParamSpec("P")
 T = TypeVar("T")

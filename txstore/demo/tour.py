@@ -12,11 +12,11 @@ from typing import Any
 
 from nodes.client import Cluster
 from nodes.errors import UNKNOWN, StoreError
+from txstore.config.home import Home
 from txstore.demo import bank, proof, victim
 from txstore.demo.gauge import Gauge
 from txstore.demo.screen import Screen
 from txstore.demo.traffic import Told, Traffic, settle
-from txstore.home import Home
 
 KILL_AT, KILL_BY = 0.4, 0.7  # of the time: when a node is killed, and until when it is tried
 TURN_S, LOOK_S = 0.125, 0.5

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from txstore import up
-from txstore.home import UP, Home, HomeError
+from txstore.config.home import UP, Home, HomeError
+from txstore.machine import up
 
 MAJORITY_OF = 3  # replicas that a group needs, so that the rest goes on without one of them
 

@@ -13,7 +13,7 @@ from django.urls import get_resolver
 
 from monitoring import oversight
 from txstore.databases import registry
-from txstore.supervisor import STOP_S
+from txstore.machine.supervisor import STOP_S
 from txstore.web.connections import Connection
 from txstore.web.crowd import Crowd
 from txstore.web.front import Front

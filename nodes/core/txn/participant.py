@@ -24,7 +24,6 @@ from nodes.core.txn import evaluated, steps
 from nodes.core.txn.ends import Ends
 from nodes.core.txn.entries import AbortTxn, CommitTxn, OutcomeRecord, PrepareTxn, encode
 from nodes.core.txn.evaluating import Evaluating
-from nodes.core.txn.interactive import Interactive
 from nodes.core.txn.messages import (
     BUSY,
     COMMIT,
@@ -43,6 +42,7 @@ from nodes.core.txn.messages import (
     Wound,
 )
 from nodes.core.txn.row_locks import RowLocking
+from nodes.core.txn.session_steps import Interactive
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.states import (
     APPENDED,

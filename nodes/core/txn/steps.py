@@ -1,7 +1,7 @@
 """The steps of a transaction that its trace shows: who notes each one, when, and what its detail says.
 
 A state machine notes them through `Host.note`, an attempt through `Sender.note`. A note decides nothing, promises
-nothing and may be lost: it is what a person reads afterwards (nodes/runtime/trace.py keeps it).
+nothing and may be lost: it is what a person reads afterwards (nodes/reports/trace.py keeps it).
 
 A detail is a plain value or a tuple of plain values in the order of DETAILS; an id is bytes until it is told.
 """

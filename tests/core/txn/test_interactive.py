@@ -11,7 +11,6 @@ from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import MoveMarks, encode
-from nodes.core.txn.interactive import ASK_TICKS, MARGIN_TICKS, SILENT_TICKS
 from nodes.core.txn.messages import (
     ENDED,
     NOT_LEADER,
@@ -27,6 +26,7 @@ from nodes.core.txn.messages import (
     Refused,
     Voted,
 )
+from nodes.core.txn.session_steps import ASK_TICKS, MARGIN_TICKS, SILENT_TICKS
 from nodes.sql.schema import Fragment
 from tests.core.txn.scene import GATEWAY_NODE, TERM, ShardReplica, execute, new_id, row, select, step_of, update
 

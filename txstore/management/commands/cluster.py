@@ -1,4 +1,4 @@
-"""`manage.py cluster VERB`: what an operator asks of the cluster; the verbs are the modules of `txstore.operations`."""
+"""`manage.py cluster VERB` runs a command for operators. Each verb is a module of txstore/operations/verbs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from rich.console import Console
 
 from nodes.errors import StoreError
-from txstore import operations
+from txstore.operations import verbs
 
 
 class Command(BaseCommand):
@@ -19,11 +19,11 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True, metavar="VERB")
-        for name in sorted(module.name for module in iter_modules(operations.__path__)):
+        parsers = parser.add_subparsers(dest="verb", required=True, metavar="VERB")
+        for name in sorted(module.name for module in iter_modules(verbs.__path__)):
             verb = _module(name)
             words = " ".join((verb.__doc__ or "").split())
-            part = verbs.add_parser(name.replace("_", "-"), help=words, description=words)
+            part = parsers.add_parser(name.replace("_", "-"), help=words, description=words)
             if hasattr(verb, "add_arguments"):
                 verb.add_arguments(part)
 
@@ -36,4 +36,4 @@ class Command(BaseCommand):
 
 
 def _module(verb: str) -> ModuleType:
-    return import_module(f"{operations.__name__}.{verb}")
+    return import_module(f"{verbs.__name__}.{verb}")

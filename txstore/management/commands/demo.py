@@ -15,9 +15,9 @@ from rich.console import Console
 
 from nodes.client import Cluster
 from nodes.errors import StoreError
+from txstore.config.home import UP, Home, HomeError
 from txstore.demo.screen import Screen
 from txstore.demo.tour import Tour, Wishes
-from txstore.home import UP, Home, HomeError
 
 READY_S = 30.0
 INTERRUPTED = 130

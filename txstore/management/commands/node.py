@@ -10,12 +10,12 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from nodes.errors import StoreError
-from txstore import members, store
-from txstore.home import MANAGE, Home, HomeError, for_the_owner_alone, module_search
-from txstore.members import GONE, WAITING
-from txstore.operations import node_number
-from txstore.supervisor import is_held, runner
-from txstore.up import FIRST_NODE_PORT, FOR_LONE_PROGRAMS, PORT_MAX, is_free
+from txstore import store
+from txstore.config.home import MANAGE, Home, HomeError, for_the_owner_alone, module_search
+from txstore.machine.supervisor import is_held, runner
+from txstore.machine.up import FIRST_NODE_PORT, FOR_LONE_PROGRAMS, PORT_MAX, is_free
+from txstore.operations import members, node_number
+from txstore.operations.members import GONE, WAITING
 
 STATUS_S = 3.0
 PORTS_TRIED = 100

@@ -12,7 +12,7 @@ from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.core.management.base import BaseCommand
 
-from txstore import database
+from txstore.machine import database
 
 
 class Command(BaseCommand):

@@ -7,8 +7,8 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from txstore import up
-from txstore.home import Home, HomeError
+from txstore.config.home import Home, HomeError
+from txstore.machine import up
 
 
 class Command(BaseCommand):

@@ -18,7 +18,7 @@ from monitoring.verdicts import FAIL, OK
 from nodes.errors import StoreError
 from txstore import store
 from txstore.celery import app
-from txstore.home import UP
+from txstore.config.home import UP
 
 COLOURS = {OK: "green", FAIL: "red"}
 INTERRUPTED = 130

@@ -11,10 +11,10 @@ from typing import Any
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from txstore import database, up
-from txstore.home import Home, HomeError, for_the_owner_alone
-from txstore.steps import Steps
-from txstore.supervisor import Supervisor, die_with_parent
+from txstore.config.home import Home, HomeError, for_the_owner_alone
+from txstore.machine import database, up
+from txstore.machine.steps import Steps
+from txstore.machine.supervisor import Supervisor, die_with_parent
 
 
 class Command(BaseCommand):

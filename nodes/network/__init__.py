@@ -1,0 +1,1 @@
+"""The TCP connections of a node, to other nodes and from clients."""

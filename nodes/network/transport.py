@@ -1,0 +1,334 @@
+"""The transport: which connections a node has, and how messages find the right one.
+
+Every node dials every other one and sends on what it dialled; it receives on what it accepted. So a pair of nodes has
+two connections, and neither end must agree with the other on which is the right one. Peers and clients come in at one
+port; the credential that they prove tells them apart.
+
+*Invariants*: a peer's messages come from its newest connection only, in the order in which they were sent, each at
+most once (while a credential is replaced, the last ones of the connection before may come between them); what is
+queued in one turn of the loop for one connection leaves in one write, and all that goes to clients leaves before what
+goes to peers, so that a client told of an id (`Named`) is told before anybody acts on it;
+`on_peer_lost` comes once per break, though both connections usually break together; a peer's identity is the proved
+one. Whether its incarnation is the founded one is the node's to judge (`incarnations`).
+
+*Left out*: delivery. What is sent to a peer that is not connected is gone; the cores repeat what matters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from nodes.ids import node_name
+from nodes.network.connection import Connection, Limits, Owner, refuse_all
+from nodes.network.listener import FOR_FILES, FOR_NODES, Door, descriptors_left
+from nodes.network.throttled_log import Sparing
+from nodes.wire.credentials import NODE, Secrets, lines_of
+from nodes.wire.frames import FORMAT, MAX_CLIENT_BYTES, MAX_NODE_BYTES
+from nodes.wire.handshake import (
+    NONCE_BYTES,
+    Full,
+    Handshake,
+    Hello,
+    Refused,
+    Removed,
+    decode_last_words,
+    encode_removed,
+)
+
+__all__ = ["Connection", "Limits", "Transport"]
+
+Address = tuple[str, int]
+LAST_WORDS_BYTES = 1 << 10
+LOOK_EVERY_S = 2.0
+
+
+class Transport(Owner):
+    """All calls and all handlers are on the loop that ran `start`; handlers are called from within the reading.
+
+    `addresses`: of all nodes known from the start, by number, this one may be among them. Any node with the credential
+    may come in, for it may want to join; one that is `gone` is told so and nothing else, which it hears by `on_removed`
+    (set before `start`). `decode` turns a peer's frame into the list that `on_peer_message` gets; `decode_client`
+    (default: the same) a client's into what `on_client_message` gets; whatever they raise closes the connection; what a
+    handler raises is the node's own and goes to the loop's exception handler. `on_peer_up`: sending reaches the peer
+    from now on. `on_client_lost` is called once for each client connection, whoever closed it.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: int,
+        addresses: dict[int, Address],
+        listen: Address,
+        secrets: Callable[[], Secrets],
+        cluster_id: Callable[[], bytes],
+        incarnation: bytes,
+        decode: Callable[[bytes], Any],
+        on_peer_message: Callable[[int, Any], None],
+        on_peer_up: Callable[[int], None],
+        on_peer_lost: Callable[[int], None],
+        on_client_message: Callable[[Connection, Any], None],
+        on_client_lost: Callable[[Connection], None],
+        log: logging.Logger,
+        decode_client: Callable[[bytes], Any] | None = None,
+        limits: Limits | None = None,
+        rng: random.Random | None = None,
+        entropy: Callable[[int], bytes] = os.urandom,
+    ) -> None:
+        self.limits = limits or Limits()
+        self.log, self.refusals = log, Sparing(log)
+        self.incarnations: dict[int, bytes] = {}  # of each peer, as its newest connection says
+        self.gone: set[int] = set()
+        self.on_removed: Callable[[], None] = lambda: None
+        self._node = node
+        self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
+        self._listen = listen
+        self._secrets = secrets
+        self._cluster_id, self._incarnation = cluster_id, incarnation
+        self._decode = decode
+        self._decode_client = decode_client or decode
+        self._on_peer_message = on_peer_message
+        self._on_peer_up = on_peer_up
+        self._on_peer_lost = on_peer_lost
+        self._on_client_message = on_client_message
+        self._on_client_lost = on_client_lost
+        self._rng, self._entropy = rng or random.Random(), entropy
+        self._connections: dict[Connection, None] = {}  # all there are, in the order of their beginning
+        self._outgoing: dict[int, Connection] = {}
+        self._outdated: set[Connection] = set()  # of these: another one is dialled to take their place
+        self._incoming: dict[int, Connection] = {}
+        self._is_lost: dict[int, bool] = {}
+        self._clients_to_flush: list[Connection] = []
+        self._peers_to_flush: list[Connection] = []
+        self._is_flush_due = self._is_started = self._is_stopped = False
+        self._door, self._clients = Door(partial(Connection, self), self.limits.strangers, log), 0
+        self._retry_now: dict[int, asyncio.Event] = {}
+        self._diallers: dict[int, asyncio.Task[None]] = {}
+
+    async def start(self) -> None:
+        """Listen (OSError if the port is taken) and begin to dial."""
+        loop = asyncio.get_running_loop()
+        self._door.open(*self._listen)
+        self._is_started = True
+        self._look_at_credentials()
+        self._retry_now = {peer: asyncio.Event() for peer in self._addresses}
+        self._diallers = {peer: loop.create_task(self._keep_dialling(peer)) for peer in self._addresses}
+
+    async def stop(self) -> None:
+        """Send what is queued, close everything. No handler is called any more."""
+        self.flush()
+        self._is_stopped = True
+        self._looking.cancel()
+        self._door.close()
+        connections = list(self._connections)
+        for connection in connections:
+            connection.close()
+        for task in self._diallers.values():
+            task.cancel()
+        await asyncio.gather(*self._diallers.values(), return_exceptions=True)
+        if connections:
+            await asyncio.wait([connection.ended for connection in connections], timeout=2 * self.limits.closing_s)
+
+    @property
+    def port(self) -> int:
+        """The port listened on, the one the system chose if 0 was asked for."""
+        assert self._is_started, "the transport is not started"
+        return self._door.port
+
+    def send(self, peer: int, payload: bytes) -> None:
+        """Queue one frame; dropped if the peer is not connected."""
+        connection = self._outgoing.get(peer)
+        if connection is not None:
+            connection.send(payload)
+
+    def flush(self) -> None:
+        """Write what is queued now, clients first. Otherwise it leaves at the end of this turn of the loop."""
+        self._is_flush_due = False
+        clients, self._clients_to_flush = self._clients_to_flush, []
+        peers, self._peers_to_flush = self._peers_to_flush, []
+        for connection in clients:
+            connection.flush()
+        for connection in peers:
+            connection.flush()
+
+    def know(self, peer: int, address: Address) -> None:
+        """Another node that is there to be dialled, or one that is somewhere else now."""
+        if peer == self._node or self._addresses.get(peer) == address:
+            return
+        is_new = peer not in self._addresses
+        self._addresses[peer] = address
+        self.gone.discard(peer)
+        if is_new and self._is_started:
+            self._retry_now[peer] = asyncio.Event()
+            self._diallers[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
+
+    def forget(self, peer: int) -> None:
+        """The node is gone: it is neither dialled nor listened to any more."""
+        self.gone.add(peer)
+        if self._addresses.pop(peer, None) is not None and peer in self._diallers:
+            self._diallers.pop(peer).cancel()
+        if (outgoing := self._outgoing.get(peer)) is not None:
+            outgoing.refuse(f"{node_name(peer)} was removed from this cluster")
+        if (incoming := self._incoming.get(peer)) is not None:
+            self._dismiss(incoming)
+
+    def is_connected(self, peer: int) -> bool:
+        """Would `send` reach for it?"""
+        return peer in self._outgoing
+
+    def is_heard(self, peer: int) -> bool:
+        """Does it have a connection to this node?"""
+        return peer in self._incoming
+
+    # -- what connections ask and tell
+    def begin_handshake(self, is_dialler: bool) -> Handshake:
+        nonce = self._entropy(NONCE_BYTES)
+        mine = Hello(FORMAT, NODE, self._node, self._cluster_id(), self._incarnation, nonce)
+        secrets = self._secrets()
+        return Handshake(secrets[NODE] if is_dialler else secrets, mine, is_dialler)
+
+    def on_made(self, connection: Connection) -> None:
+        self._connections[connection] = None
+        if self._is_stopped:
+            connection.close()
+        elif not connection.expected:
+            self._door.came(connection)
+
+    def why_refused(self, connection: Connection, peer: Hello) -> str:
+        if peer.role != NODE:
+            self._refuse_if_full(connection)
+            return ""
+        name = node_name(peer.node)
+        if connection.expected and peer.node != connection.expected:
+            return f"{name} answers where {node_name(connection.expected)} was dialled"
+        if peer.node == self._node:
+            return f"{name} is this node"
+        self.incarnations[peer.node] = peer.incarnation
+        return ""
+
+    def _refuse_if_full(self, connection: Connection) -> None:
+        if self._clients >= self.limits.clients:
+            raise Full(f"{node_name(self._node)} has {self._clients} connections of clients, as many as it may")
+        if descriptors_left(connection.descriptor) <= FOR_FILES + FOR_NODES:
+            raise Full(f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes")
+
+    def on_established(self, connection: Connection) -> None:
+        self._door.is_known(connection)
+        peer = connection.peer
+        assert peer is not None, "an established connection has a peer"
+        if peer.role != NODE:
+            self._clients += 1
+            connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
+        elif connection.expected:
+            self._on_dialled(connection, peer.node)
+        else:
+            self._on_accepted(connection, peer.node)
+
+    def on_ended(self, connection: Connection, was_established: bool) -> None:
+        del self._connections[connection]
+        self._outdated.discard(connection)
+        self._door.is_known(connection)
+        if was_established and connection.peer is not None and connection.peer.role != NODE:
+            self._clients -= 1
+        if self._is_stopped or not was_established or connection.peer is None:
+            return
+        peer = connection.peer.node
+        if connection.peer.role != NODE:
+            self._on_client_lost(connection)
+            return
+        current = self._outgoing if connection.expected else self._incoming
+        if current.get(peer) is connection:
+            del current[peer]
+            self._tell_lost(peer)
+
+    def on_output(self, connection: Connection) -> None:
+        is_peer = connection.peer is not None and connection.peer.role == NODE
+        (self._peers_to_flush if is_peer else self._clients_to_flush).append(connection)
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            asyncio.get_running_loop().call_soon(self.flush)
+
+    # -- credentials that are replaced
+    def _look_at_credentials(self) -> None:
+        """Close what was made by a secret that has ended, and dial anew where it was made by one that will end."""
+        self._looking = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_at_credentials)
+        accepted = {role: lines_of(text) for role, text in self._secrets().items()}
+        for connection in list(self._connections):
+            if connection.role and connection.secret not in accepted[connection.role]:
+                connection.refuse("its credential has ended")
+        for peer, connection in self._outgoing.items():
+            if connection.secret != accepted[NODE][0] and connection not in self._outdated and peer in self._diallers:
+                self._outdated.add(connection)
+                self._diallers[peer].cancel()
+                self._diallers[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
+
+    # -- peers
+    def _on_dialled(self, connection: Connection, peer: int) -> None:
+        connection.deliver_to(decode_last_words, partial(self._on_last_words, connection), LAST_WORDS_BYTES)
+        former = self._outgoing.get(peer)
+        self._outgoing[peer] = connection
+        if former is not None:  # an outdated one
+            former.close()
+        self._is_lost[peer] = False
+        self.log.info("connected to %s", connection.name)
+        self._on_peer_up(peer)
+
+    def _dismiss(self, connection: Connection) -> None:
+        """The last that a removed node hears."""
+        connection.deliver_to(refuse_all, lambda _: None, 0)
+        connection.send(encode_removed())
+        connection.flush()
+        connection.close()
+
+    def _on_last_words(self, connection: Connection, words: Removed | Refused) -> None:
+        if isinstance(words, Refused):
+            connection.refuse(f"it refused this node: {words.reason}")
+        else:
+            self.on_removed()
+
+    def _on_accepted(self, connection: Connection, peer: int) -> None:
+        if peer in self.gone:
+            self._dismiss(connection)
+            return
+        connection.deliver_to(self._decode, partial(self._on_peer_message, peer), MAX_NODE_BYTES)
+        older = self._incoming.get(peer)
+        self._incoming[peer] = connection
+        if older is not None and older.secret == connection.secret:
+            older.refuse("the peer has opened a newer one")
+            self._tell_lost(peer)  # else it has replaced its credential, and closes the older one behind its last words
+        self._is_lost[peer] = False
+        if peer in self._retry_now:
+            self._retry_now[peer].set()  # Who dials is there to be dialled.
+
+    def _tell_lost(self, peer: int) -> None:
+        if not self._is_lost.get(peer, True):
+            self._is_lost[peer] = True
+            self._on_peer_lost(peer)
+
+    # -- dialling
+    async def _keep_dialling(self, peer: int) -> None:
+        """Have a connection to the peer, or try to, until `stop`."""
+        delay_s = self.limits.retry_first_s
+        while not self._is_stopped and peer in self._addresses:
+            self._retry_now[peer].clear()
+            was_established = await self._dial(peer)
+            delay_s = self.limits.retry_first_s if was_established else min(delay_s * 2, self.limits.retry_most_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1)):
+                    await self._retry_now[peer].wait()
+
+    async def _dial(self, peer: int) -> bool:
+        """One connection from its beginning to its end; True if it was established meanwhile."""
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(self.limits.connect_s):
+                _, connection = await loop.create_connection(partial(Connection, self, peer), *self._addresses[peer])
+        except (OSError, ValueError, OverflowError):  # A time-out, or no address. Not worth a line at every try.
+            return False
+        return await asyncio.shield(connection.ended)

@@ -1,0 +1,133 @@
+"""How the replicas of a node begin: from what the journal says of them, and their stores.
+
+A store that does not hold what was written is set aside, and the replica begins again with an empty one. Its log is
+sound, for the journal has checksums of its own:
+
+    store is damaged → the replica stops → its log is written anew → it begins with that log and an empty store
+        the log still has everything: it is applied again
+        else: the leader sends a copy of its store (nodes/replicas/transfer.py)
+
+*Invariants*: no promise, vote or acknowledged entry is forgotten; a replica without its store neither stands for
+election nor leads (`ReplicatedLog.lacks_store`); a damaged file is deleted only when a sound store has taken its place.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from nodes import ids
+from nodes.core.engine import Engine, Store, StoreBlocked
+from nodes.core.membership import Joined
+from nodes.core.paxos.replica import PaxosReplica
+from nodes.core.raft.replica import RaftReplica
+from nodes.core.replicated_log import NewReplica, Point, Timing
+from nodes.errors import ReplicaStopped, StoreDamaged
+from nodes.replicas.group import Group
+from nodes.replicas.placement import SYSTEM
+from nodes.reports.activity import REPLICA_RENEWED, REPLICA_STOPPED
+from nodes.runtime.messages import Anew, encode_record
+from nodes.sql.plan import SYSTEM_TABLES
+from nodes.sql.schema import CreateTable
+
+if TYPE_CHECKING:
+    from nodes.replicas.driver import Driver
+
+AGAIN_TICKS = 40
+
+
+class Builder:
+    """One node's."""
+
+    def __init__(self, driver: Driver, timing: Timing) -> None:
+        self.driver = driver
+        self._timing = timing
+        self._waiting: list[tuple[Group, list[Any]]] = []  # stopped, to begin again with these records
+
+    def tick(self) -> None:
+        """Who could not begin again, as when the disk was full, tries it again."""
+        if self._waiting and self.driver.now % AGAIN_TICKS == 0:
+            waiting, self._waiting = self._waiting, []
+            for group, records in waiting:
+                self._set_aside(group, records)
+
+    def build(self, name: str, records: list[Any], damage: str = "") -> None:
+        """A replica takes part from now on. `records`: what the journal says of it. `damage`: why it has lost its
+        store."""
+        try:
+            self._build(name, records, damage)
+        except StoreDamaged as error:
+            self.driver.log.critical("replica of %s cannot use its store: %s", name, error)
+            self.driver.changes.note(REPLICA_STOPPED, self.driver.node, name, str(error))
+            self.driver.stores.set_aside(name)
+            self._build(name, records, str(error))
+
+    def _build(self, name: str, records: list[Any], damage: str) -> None:
+        driver = self.driver
+        store = driver.stores.open(name)
+        if name == SYSTEM:
+            _create_system_tables(store)
+        store.sync()
+        core: NewReplica = PaxosReplica if name[0] == "c" else RaftReplica
+        applied = Point(store.applied, store.epoch)
+        known = driver.placement.configuration_of(name, store, records)
+        eager = known.members.voters[0] == driver.node
+        log = core(driver.node, known, records, driver.rng, self._timing, eager, applied)
+        for _ in range(driver.now % self._timing.heartbeat):
+            log.tick(driver.clock.shown_ms)  # whenever it begins, it beats when others do
+        group = Group(driver, name, ids.group_code(name), known, log, store, driver.stores, damage)
+        driver.placement.know(name, known)
+        driver.build_machine(group)
+        driver.groups[group.code] = group
+        driver.router.add_local(name, lambda: log.leader or 0)
+
+    def begin(self, code: int, joined: Joined) -> None:
+        """A replica of a group that this node has become a member of; that is in the journal."""
+        name = ids.group_name(code)
+        self.driver.stores.drop(name, None)
+        self.build(name, [joined])
+        self.driver.touched[self.driver.groups[code]] = None
+        self.driver.log.info("%s: a replica begins here", name)
+
+    def begin_again(self, group: Group) -> None:
+        """It has stopped, for its store is damaged."""
+        group.transfer.close()
+        records = group.log.state_records(entries=True)
+        *first, last = [encode_record((group.code, record)) for record in (Anew(), *records)]
+        for record in first:
+            self.driver.keep(record)
+        self.driver.keep(last, lambda: self._set_aside(group, records))
+
+    def _set_aside(self, group: Group, records: list[Any]) -> None:
+        driver, name = self.driver, group.group
+
+        def done(_: Any, error: BaseException | None) -> None:
+            if driver.groups.get(group.code) is not group:
+                return  # it was given up meanwhile
+            try:
+                if error is not None:
+                    raise error
+                self.build(name, records, group.stopped)
+            except (OSError, ReplicaStopped, StoreBlocked) as failure:
+                driver.log.error("%s: the replica here cannot begin again yet: %s", name, failure)
+                self._waiting.append((group, records))
+            else:
+                begun = driver.groups[group.code]
+                driver.touched[begun] = None
+                driver.log.info("%s: the replica here begins again", name)
+                if not begun.log.lacks_store:  # the log has everything
+                    driver.changes.note(REPLICA_RENEWED, driver.node, name)
+
+        driver.read(lambda: driver.stores.set_aside(name), done)
+
+
+def _create_system_tables(store: Store) -> None:
+    engine = cast(Engine, store)
+    if engine.table(SYSTEM_TABLES[0].id) is None:
+        engine.begin()
+        try:
+            for table in SYSTEM_TABLES:
+                engine.define(CreateTable(table), 0)
+            engine.commit()
+        except Exception:
+            engine.rollback()
+            raise

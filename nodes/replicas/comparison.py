@@ -1,0 +1,137 @@
+"""The replicas of a shard compare their rows in the background, a part at a time.
+
+    leader                                       every voter, the leader too
+      │ a timestamp, closed as of a slot
+      │ Compare(ts, slot, rows) ───────────────>   when it has applied the slot, a helper process reads the rows
+      │ <────────────────────── Compared(digest)
+      │ a majority agrees
+      │ Differs ───────────────────────────────>   who does not: its store is damaged, and it gets another one
+
+Checksums tell of pages that changed on the disk. This tells of everything else: a write that the disk has lost, a page
+that changed in memory, or in the write-ahead log. And it reads each page of the tables every now and then.
+
+*Invariants*: a replica is told that it differs only when a majority of the voters agrees on another digest of the same
+rows. If nobody has a majority, nothing is done but to say so.
+*Left out*: the stores of coordinator groups, and what a shard knows of transactions beside their rows.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any, cast
+
+from nodes.core.comparison import Compare, Compared, Differs, DigestRows
+from nodes.core.digests import Digest, TablePart
+from nodes.core.engine import Engine
+from nodes.core.txn.shard import Shard
+from nodes.errors import StoreDamaged, StoreError
+from nodes.gateway.ownership import PROGRAM
+from nodes.sql.schema import TableDef
+
+if TYPE_CHECKING:
+    from nodes.replicas.group import Group
+
+EVERY_TICKS = 200
+MOST_TABLES = 100  # of one part; many have no rows
+TIMEOUT_MS = 10_000
+_START: tuple[int, list[Any]] = 0, []
+DAMAGE = "its store is damaged: its rows differ from those that a majority of the replicas agrees on"
+
+
+class Comparison:
+    """One replica's side. `compared_at`: the tick in which a majority agreed last while this node led; `whole_at`: in
+    which it had agreed on all rows; None: never."""
+
+    def __init__(self, group: Group) -> None:
+        self.compared_at: int | None = None
+        self.whole_at: int | None = None
+        self._group = group
+        self._count = self._number = 0  # `_number` names the part under way, 0: none
+        self._tables: list[TablePart] = []
+        self._digests: dict[int, Digest] = {}  # by node
+        self._next: tuple[int, list[Any]] = _START
+        self._due: tuple[int, Compare] | None = None  # who asks, until the slot is applied
+        self._answered = 0
+
+    def tick(self) -> None:
+        group = self._group
+        if self._due is not None and group.applied_slot >= self._due[1].slot:
+            self._answer(*self._due)
+        if group.served_epoch and isinstance(group.machine, Shard) and (group.now + group.code) % EVERY_TICKS == 0:
+            self._judge()  # by who has answered until now
+            group.timestamp(self._begin)
+
+    def receive(self, sender: int, message: Any) -> None:
+        if isinstance(message, Compare):
+            self._due = sender, message
+        elif isinstance(message, Differs):
+            if message.number == self._answered:
+                self._group.fail(StoreDamaged(DAMAGE))
+        elif message.number == self._number:
+            self._digests[sender] = message.digest
+            if len(self._digests) == len(self._group.configuration.members.voters):
+                self._judge()
+
+    # -- the leader
+
+    def _begin(self, ts: int) -> None:
+        group, machine = self._group, self._group.machine
+        if not isinstance(machine, Shard) or machine.leading is None:
+            return
+        self._count += 1
+        self._number = number = group.served_epoch << 32 | self._count
+        first, after = self._next
+        tables = [table for table in cast(Engine, group.store).tables() if table.id >= first][:MOST_TABLES]
+        self._tables = [_part_of(table, after if table.id == first else []) for table in tables]
+
+        def closed(ts: int, slot: int) -> None:
+            for node in group.configuration.members.voters:
+                group.send(node, group.group, Compare(number, slot, DigestRows(self._tables, ts)))
+
+        machine.leading.snapshots.close(ts, closed)
+
+    def _judge(self) -> None:
+        group, number, digests = self._group, self._number, self._digests
+        self._number, self._digests = 0, {}
+        if not digests:
+            return
+        found, votes = Counter(digests.values()).most_common(1)[0]
+        if votes < group.configuration.members.quorum:
+            if len(set(digests.values())) > 1:
+                group.driver.log.error("%s: replicas differ, and no majority agrees: %s", group.group, digests)
+            return
+        for node, digest in digests.items():
+            if digest != found:
+                group.driver.log.error("%s: the rows of n%d differ from those of the others", group.group, node)
+                group.send(node, group.group, Differs(number))
+        self._go_on(found)
+
+    def _go_on(self, found: Digest) -> None:
+        self.compared_at = self._group.now
+        if found.index < len(self._tables):
+            self._next = self._tables[found.index].table, list(found.last)
+        elif len(self._tables) == MOST_TABLES:
+            self._next = self._tables[-1].table + 1, []
+        else:
+            self._next, self.whole_at = _START, self.compared_at
+
+    # -- every voter
+
+    def _answer(self, leader: int, message: Compare) -> None:
+        group, self._due = self._group, None
+        group.flush()
+        if group.why_stopped:
+            return
+
+        def read(digest: Digest | None, error: StoreError | None) -> None:
+            if digest is not None:
+                self._answered = message.number
+                group.send(leader, group.group, Compared(message.number, digest))
+
+        group.work(message.rows, PROGRAM, TIMEOUT_MS, read)
+
+
+def _part_of(table: TableDef, after: list[Any]) -> TablePart:
+    keys = [table.columns[at].name for at in table.primary_key]
+    columns = [column.name for column in table.columns if column.name not in keys]
+    return TablePart(table.id, table.physical, columns, keys, after)

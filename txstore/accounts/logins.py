@@ -1,0 +1,46 @@
+"""The admin's pages that take a password: the log-in, and the change of one's own password."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.contrib import admin
+from django.contrib.auth.views import PasswordChangeView
+from django.http import HttpRequest, HttpResponse
+from django.urls import reverse
+from django.views.decorators.debug import sensitive_post_parameters
+
+from txstore.accounts.password_forms import COOKIE, COOKIE_S, OwnPasswordForm, browser_cookie
+
+
+class OwnPassword(PasswordChangeView):
+    form_class = OwnPasswordForm
+
+    def get_form(self, form_class: Any = None) -> Any:
+        form = super().get_form(form_class)
+        form.request = self.request
+        return form
+
+
+@sensitive_post_parameters()
+def login(request: HttpRequest) -> HttpResponse:
+    """The theme's page, which also remembers the browser of whoever logged in."""
+    answer = _with_status(request, admin.site.login(request))
+    if request.method == "POST" and answer.status_code == 302:
+        cookie = browser_cookie(request.user.get_username())
+        where = {"path": reverse("admin:index"), "secure": request.is_secure(), "httponly": True, "samesite": "Lax"}
+        answer.set_cookie(COOKIE, cookie, COOKIE_S, **where)
+    return answer
+
+
+@admin.site.admin_view
+def change_password(request: HttpRequest) -> HttpResponse:
+    done, shown = reverse("admin:password_change_done"), admin.site.each_context(request)
+    return _with_status(request, OwnPassword.as_view(success_url=done, extra_context=shown)(request))
+
+
+def _with_status(request: HttpRequest, answer: HttpResponse) -> HttpResponse:
+    """429 when the form refused to judge a password, because there were too many wrong ones."""
+    if wait_s := getattr(request, "retry_after_s", 0):
+        answer.status_code, answer.headers["Retry-After"] = 429, str(wait_s)
+    return answer

@@ -1,0 +1,319 @@
+"""The home: one directory with everything that a cluster started by `up` keeps on this machine.
+
+It decides where each thing lies and what a new home is filled with. No Django here: settings, `up`, the Celery worker
+and tests read the same paths. Where programs are started one by one (containers, services), the secrets may lie
+elsewhere and the nodes on other machines: then the environment says where.
+
+*Invariants*: `home.toml` is the first file of a home, so that a directory without it is nobody's home and is not
+touched; a secret is written once, mode 0600, and replaced by nobody but who rotates it; every file appears whole or not
+at all.
+*Left out*: the files below `nodes/nK/data/`, which belong to the node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+FORMAT = 1
+NODE_MAX = 255
+PROJECT = Path(__file__).resolve().parents[2]
+# A wheel has documentation and templates in the package; a repository has them beside the package, and `make`.
+IS_INSTALLED = (PROJECT / "txstore" / "docs").is_dir()
+DOCS, TEMPLATES = ((PROJECT / "txstore" if IS_INSTALLED else PROJECT) / name for name in ("docs", "templates"))
+# What a user types to start the cluster, and for every other command.
+UP, MANAGE = ("txstore up", "txstore") if IS_INSTALLED else ("make up", ".venv/bin/python manage.py")
+BROKER_FOLDERS = ("queue", "control")
+REMOVED = "removed"  # the mark that a removed node leaves in its data
+
+
+class HomeError(Exception):
+    """The home does not fit what was asked; the words are meant for the person who asked. Nothing was changed."""
+
+
+@dataclass(frozen=True)
+class Shape:
+    """What can not change from one `up` to the next: counts of nodes, user shards and replicas, and the engine."""
+
+    nodes: int = 3
+    shards: int = 6
+    replicas: int = 3
+    engine: str = "sqlite"
+
+    def as_toml(self) -> str:
+        counts = f"nodes = {self.nodes}\nshards = {self.shards}\nreplicas = {self.replicas}\n"
+        return f'format = {FORMAT}\n{counts}engine = "{self.engine}"\n'
+
+
+class Home:
+    """The paths of one home, and its small files. Building a `Home` touches nothing.
+
+    `secrets_in`: the folder of the secrets, if not the home itself; `nodes_at`: `host:port` of every node, by
+    number, if no `up` wrote their configurations here.
+    """
+
+    def __init__(self, path: Path | str, secrets_in: Path | str = "", nodes_at: Sequence[str] = ()) -> None:
+        self.path = Path(path).absolute()
+        self.nodes_at = list(nodes_at)
+        folder = Path(secrets_in or path).absolute()
+        self.shape_file = self.path / "home.toml"
+        self.constants_file = self.path / "constants.toml"
+        self.pid_file = self.path / "up.pid"
+        self.removed_file = self.path / "removed-nodes"
+        self.api_token_file = folder / "api-token"
+        self.admin_password_file = folder / "admin-password"
+        self.secrets = folder
+        self.node_secret_file = folder / "node-secret"
+        self.cluster_secret_file = folder / "cluster-secret"
+        self.operator_secret_file = folder / "operator-secret"
+        self.django_secret_file = folder / "django-secret-key"
+        self.database_file = self.path / "django.sqlite3"
+        self.broker = self.path / "broker"
+
+    @classmethod
+    def from_env(cls) -> Home:
+        """The home that `TXSTORE_HOME` names, or `default_path()`; secrets in `TXSTORE_SECRETS` and nodes at
+        `TXSTORE_NODES_AT`, if these are set."""
+        nodes_at = filter(None, (part.strip() for part in os.environ.get("TXSTORE_NODES_AT", "").split(",")))
+        path = os.environ.get("TXSTORE_HOME") or default_path()
+        return cls(path, os.environ.get("TXSTORE_SECRETS", ""), tuple(nodes_at))
+
+    def node_folder(self, node: int) -> Path:
+        return self.path / "nodes" / f"n{node}"
+
+    def node_config(self, node: int) -> Path:
+        return self.node_folder(node) / "config.toml"
+
+    def node_pid_file(self, node: int) -> Path:
+        return self.node_folder(node) / "pid"
+
+    def node_lock_file(self, node: int) -> Path:
+        """A node holds a lock on it while it runs, whoever started it."""
+        return self.node_folder(node) / "data" / "lock"
+
+    def log_file(self, program: str) -> Path:
+        """The log of `web`, `worker` or `beat`; a node's lies in its own folder."""
+        return self.path / "logs" / program
+
+    def exists(self) -> bool:
+        return self.shape_file.exists()
+
+    def has_cluster(self) -> bool:
+        """Did an `up` write the configuration of a node here that is still there?"""
+        return self.exists() and bool(self._configured())
+
+    def shape(self) -> Shape:
+        """The shape this home was made with; HomeError when the file is of another format."""
+        try:
+            kept = tomllib.loads(self.shape_file.read_text())
+            known = kept.pop("format") == FORMAT
+            shape = Shape(**kept)
+        except (tomllib.TOMLDecodeError, KeyError, TypeError) as error:
+            raise HomeError(f"{self.shape_file} is not what an `up` wrote: {error!r}") from error
+        if not known:
+            raise HomeError(f"{self.shape_file} has a format that this version does not know.")
+        return shape
+
+    def node_addresses(self) -> list[str]:
+        """`host:port` of every node, by number, as told or as the last `up` gave them; [] before the first. Nodes that
+        joined since are among them, those that ended because they were removed are not."""
+        if self.nodes_at:
+            return self.nodes_at
+        if not self.has_cluster():
+            return []
+        known = self._founders() | self.joined_addresses()
+        return [address for node, address in known.items() if not self.was_removed(node)]
+
+    def credential_file(self, role: str) -> Path:
+        """Of a `node`, `client` or `operator`."""
+        files = {"node": self.node_secret_file, "client": self.cluster_secret_file}
+        return files.get(role, self.operator_secret_file)
+
+    def _secret_files(self) -> tuple[Path, ...]:
+        """A home of an older version has no credentials for nodes and operators yet: they are made like the others."""
+        credentials = (self.node_secret_file, self.cluster_secret_file, self.operator_secret_file)
+        return (self.api_token_file, self.admin_password_file, self.django_secret_file, *credentials)
+
+    def api_token(self) -> str:
+        return self.api_token_file.read_text().strip()
+
+    def admin_password(self) -> str:
+        return self.admin_password_file.read_text().strip()
+
+    def cluster_secret(self) -> str:
+        return self.cluster_secret_file.read_text().strip()
+
+    def django_secret_key(self) -> str:
+        """The kept key; before the first `up` one that holds for this process, so that `manage.py` always loads."""
+        if self.django_secret_file.exists():
+            return self.django_secret_file.read_text().strip()
+        return secrets.token_urlsafe(48)
+
+    def refuse_foreign(self) -> None:
+        """HomeError when the directory holds something and is no home: its files are somebody else's."""
+        if not self.path.exists() or self.exists():
+            return
+        # A first `up` that was killed in its first moments may have left these.
+        own = {self.pid_file, self.shape_file.with_name("home.toml.new")}
+        if not self.path.is_dir() or any(file not in own for file in self.path.iterdir()):
+            raise HomeError(f"{self.path} is not empty and not a txstore home: name another one in TXSTORE_HOME.")
+
+    def create(self, shape: Shape, addresses: dict[int, str]) -> None:
+        """Make what is missing, and each node's configuration anew: the ports may be others than last time. Nothing is
+        made for a node that was removed, or has no address."""
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.path.chmod(0o700)
+        if not self.exists():
+            write_whole(self.shape_file, shape.as_toml())
+        for file in self._secret_files():
+            if not file.exists():
+                write_whole(file, secrets.token_urlsafe(32))
+        for folder in (self.path / "logs", *(self.broker / name for name in BROKER_FOLDERS)):
+            folder.mkdir(parents=True, exist_ok=True)
+        self.remember_removed()
+        for node in set(self.founding_nodes()) & set(addresses):
+            (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
+            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses))
+        for node, address in self.joined_addresses().items():
+            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses, address))
+
+    def refuse_joining(self, node: int) -> None:
+        """HomeError if it cannot be a new node of this home's cluster, as far as the home knows."""
+        if not self.has_cluster():
+            raise HomeError(f"{self.path} holds no cluster that a node could join: run `{UP}` first.")
+        founders = self._founders()
+        if node in founders:
+            raise HomeError(f"n{node} is a node of this cluster from its founding; a new one has a number of its own.")
+        if not len(founders) < node <= NODE_MAX:
+            raise HomeError(f"A new node has a number from {len(founders) + 1} to {NODE_MAX}, not {node}.")
+        if self.was_removed(node):
+            raise HomeError(f"n{node} was removed from this cluster, and a number is given once: take another one.")
+
+    def create_joining(self, node: int, address: str) -> None:
+        """What a node needs that asks this home's cluster to be let in; HomeError if it cannot be one."""
+        self.refuse_joining(node)
+        (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
+        write_whole(self.node_config(node), self._node_config_text(node, self.shape(), self._founders(), address))
+
+    def founding_nodes(self) -> list[int]:
+        """Numbers of the founders, without those that were removed."""
+        return [node for node in range(1, self.shape().nodes + 1) if not self.was_removed(node)]
+
+    def joining_nodes(self) -> list[int]:
+        """Numbers of this home's nodes that were no founders, without those that were removed."""
+        founders = self.shape().nodes
+        return [node for node in self._configured() if node > founders and not self.was_removed(node)]
+
+    def joined_addresses(self) -> dict[int, str]:
+        """`host:port` of each of these."""
+        configs = {node: tomllib.loads(self.node_config(node).read_text()) for node in self.joining_nodes()}
+        return {node: str(config["listen"]) for node, config in configs.items()}
+
+    def was_removed(self, node: int) -> bool:
+        """Did the node end, for it was removed from its cluster? Also when its folder has been deleted since."""
+        return (self.node_folder(node) / "data" / REMOVED).exists() or node in self._remembered()
+
+    def remember_removed(self) -> None:
+        """Write down who has the mark of a removed node, for its folder may be deleted."""
+        marked = set(self._nodes_with(f"data/{REMOVED}"))
+        known = self._remembered()
+        if not marked <= known:
+            write_whole(self.removed_file, "".join(f"n{node}\n" for node in sorted(marked | known)))
+
+    def _remembered(self) -> set[int]:
+        try:
+            return {int(name[1:]) for name in self.removed_file.read_text().split() if name[1:].isdecimal()}
+        except FileNotFoundError:
+            return set()
+
+    def _configured(self) -> list[int]:
+        """Numbers of the nodes that have a configuration here."""
+        return self._nodes_with("config.toml")
+
+    def _nodes_with(self, file: str) -> list[int]:
+        folders = [found.relative_to(self.path / "nodes").parts[0] for found in self.path.glob(f"nodes/n*/{file}")]
+        return sorted(int(name[1:]) for name in folders if name[1:].isdecimal())
+
+    def _founders(self) -> dict[int, str]:
+        """As each node's configuration names them; that of a removed one is not written anew, and may be old."""
+        newest = min(self._configured(), key=lambda node: (self.was_removed(node), node))
+        nodes: dict[str, str] = tomllib.loads(self.node_config(newest).read_text())["nodes"]
+        return {int(number): nodes[number] for number in sorted(nodes, key=int)}
+
+    def _node_config_text(self, node: int, shape: Shape, addresses: dict[int, str], listen: str = "") -> str:
+        others = {other: at for other, at in self.joined_addresses().items() if other != node} if listen else {}
+        joined = f"\n[joined]\n{_table(others)}" if others else ""
+        return (
+            f"node = {node}\n"
+            f'listen = "{listen or addresses[node]}"\n'
+            f"data = {_quoted(self.node_folder(node) / 'data')}\n"
+            f"secrets = {_quoted(self.secrets)}\n"
+            f"shards = {shape.shards}\n"
+            f"replicas = {shape.replicas}\n"
+            f'engine = "{shape.engine}"\n\n'
+            f"[nodes]\n{_table(addresses)}{joined}"
+            f"{self._constants_text()}"
+        )
+
+    def _constants_text(self) -> str:
+        """What somebody wrote down to be other than its default, for the nodes to check."""
+        return f"\n[constants]\n{self.constants_file.read_text()}" if self.constants_file.exists() else ""
+
+
+def default_path() -> Path:
+    """`var` beside manage.py; for an installed txstore the place that the XDG specification gives to a user's data, so
+    that it does not matter where the user starts it."""
+    if not IS_INSTALLED:
+        return PROJECT / "var"
+    folder = Path(os.environ.get("XDG_DATA_HOME", ""))
+    return (folder if folder.is_absolute() else Path.home() / ".local" / "share") / "txstore"
+
+
+def module_search(inherited: Mapping[str, str]) -> dict[str, str]:
+    """Variables with which `python -m nodes` finds this project's modules, whatever lies in the current folder. An
+    installed txstore is found without PYTHONPATH."""
+    paths = filter(None, inherited.get("PYTHONPATH", "").split(os.pathsep))
+    paths = [*([] if IS_INSTALLED else [str(PROJECT)]), *map(os.path.abspath, paths)]
+    return {"PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"}
+
+
+@contextlib.contextmanager
+def for_the_owner_alone() -> Iterator[None]:
+    """What this process and its children write meanwhile is for the owner alone, like the home."""
+    before = os.umask(0o077)
+    try:
+        yield
+    finally:
+        os.umask(before)
+
+
+def write_whole(path: Path, text: str) -> None:
+    """Write a file that only its owner reads, in one step: a crash or a power loss leaves the old one, or none. What is
+    written is there for good when this returns."""
+    fresh = path.with_name(f"{path.name}.new")
+    fresh.unlink(missing_ok=True)
+    with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    fresh.rename(path)
+    folder = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
+
+
+def _table(addresses: dict[int, str]) -> str:
+    return "".join(f'{number} = "{address}"\n' for number, address in addresses.items())
+
+
+def _quoted(path: Path) -> str:
+    """A TOML basic string."""
+    text = str(path).replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{text}"'

@@ -1,0 +1,1 @@
+"""`make up` installs, starts and supervises all programs on one machine."""

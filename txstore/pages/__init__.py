@@ -1,0 +1,1 @@
+"""The admin pages on which operators act, and the documentation as pages."""

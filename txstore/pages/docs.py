@@ -1,0 +1,117 @@
+"""The documentation as pages, open to everybody: `/docs/` lists them, and `/docs/errors#CODE` is what an error's `type`
+leads to.
+
+The same files make sense where they lie: links between them lead to the pages, and headings have GitHub's anchors.
+*Invariant*: only what was found in `docs/` has an address.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from itertools import groupby, pairwise
+from typing import NamedTuple
+
+from django.http import FileResponse, Http404, HttpRequest, HttpResponse
+from django.views.decorators.http import require_safe
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
+
+from monitoring.views import whole
+from txstore.config.home import DOCS
+from txstore.once import once
+
+ROOT = "/docs/"
+SHOWN = ".md"
+SENT = {".png": "image/png", ".py": "text/plain; charset=utf-8"}
+MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
+
+
+class Heading(NamedTuple):
+    level: int
+    anchor: str
+    words: str
+
+
+class Page(NamedTuple):
+    headings: list[Heading]
+    html: str
+
+    @property
+    def title(self) -> str:
+        return self.headings[0].words
+
+
+@require_safe
+def index(request: HttpRequest) -> HttpResponse:
+    """Every page by its title, those of a folder together."""
+    pages = [name for name, file in files().items() if file.endswith(SHOWN)]
+    folders = [
+        {"name": folder.capitalize(), "pages": [(ROOT + name, read(name + SHOWN).title) for name in inside]}
+        for folder, inside in groupby(pages, lambda name: name.partition("/")[0] if "/" in name else "")
+    ]
+    return whole(request, "txstore/docs", "Documentation", {"folders": folders})
+
+
+@require_safe
+def page(request: HttpRequest, name: str) -> HttpResponse | FileResponse:
+    file = files().get(name)
+    if file is None:
+        raise Http404
+    if not file.endswith(SHOWN):
+        return FileResponse((DOCS / file).open("rb"), content_type=SENT[posixpath.splitext(file)[1]])
+    found = read(file)
+    parts = [heading for heading in found.headings if heading.level == 2]
+    return whole(request, "txstore/docs_page", found.title, {"html": found.html, "parts": parts})
+
+
+@once
+def files() -> dict[str, str]:
+    """What stands behind `/docs/` in an address -> its file in `docs/`; in the order of the index."""
+    found = [path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.*")]
+    return {file.removesuffix(SHOWN): file for file in sorted(found, key=_place) if file.endswith((SHOWN, *SENT))}
+
+
+def _place(file: str) -> tuple[str, int, str]:
+    """Folders after what lies in none, and numbers by their value."""
+    folder, _, name = file.rpartition("/")
+    number = re.match(r"\d+", name)
+    return folder, int(number[0]) if number else 0, name
+
+
+@once
+def read(file: str) -> Page:
+    """The page of one file in `docs/`."""
+    tokens = MARKDOWN.parse((DOCS / file).read_text())
+    headings: list[Heading] = []
+    for opening, inline in pairwise(tokens):
+        if opening.type == "heading_open":
+            words = "".join(part.content for part in inline.children or [])
+            headings.append(Heading(int(opening.tag[1:]), _anchor(words, headings), words))
+            opening.attrSet("id", headings[-1].anchor)
+        for part in inline.children or []:
+            _lead(part, file)
+    return Page(headings, MARKDOWN.renderer.render(tokens, MARKDOWN.options, {}))
+
+
+def _anchor(words: str, before: list[Heading]) -> str:
+    """As GitHub makes it; a second one of the same words gets a number."""
+    anchor = first = re.sub(r"[^\w\- ]", "", words.lower()).replace(" ", "-")
+    taken, number = {heading.anchor for heading in before}, 0
+    while anchor in taken:
+        number += 1
+        anchor = f"{first}-{number}"
+    return anchor
+
+
+def _lead(part: Token, file: str) -> None:
+    """A link or an image of `file` leads to what has an address here; to what has none there is no link."""
+    for name in ("href", "src"):
+        path, mark, anchor = str(part.attrGet(name) or "").partition("#")
+        if not path or "://" in path:
+            continue
+        named = posixpath.normpath(posixpath.join(posixpath.dirname(file), path)).removesuffix(SHOWN)
+        if named in files():
+            part.attrSet(name, ROOT + named + mark + anchor)
+        else:
+            del part.attrs[name]

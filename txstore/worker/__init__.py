@@ -1,0 +1,1 @@
+"""Celery's worker and beat use this broker and this scheduler."""
