@@ -14,8 +14,9 @@ from txstore import store
 from txstore.config.home import MANAGE, Home, HomeError, for_the_owner_alone, module_search
 from txstore.machine.supervisor import is_held, runner
 from txstore.machine.up import FIRST_NODE_PORT, FOR_LONE_PROGRAMS, PORT_MAX, is_free
-from txstore.operations import members, node_number
+from txstore.operations import members
 from txstore.operations.members import GONE, WAITING
+from txstore.operations.verbs import node_number
 
 STATUS_S = 3.0
 PORTS_TRIED = 100
