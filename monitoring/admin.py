@@ -20,6 +20,7 @@ from monitoring import dashboard, health
 from monitoring.diagnosis import Verdict
 from monitoring.guarded_admin import GuardedAdmin
 from monitoring.health import RUN_CHECK, SELFCHECK
+from monitoring.invariants.admin import InvariantAdmin as InvariantAdmin
 from monitoring.models import STATE_CHOICES, CheckResult, Flip, SelfCheck, Standing
 from monitoring.rules import TITLES, check_named
 from monitoring.selfcheck.run import WORKLOADS, Wishes

@@ -17,6 +17,7 @@ from django.utils.module_loading import import_string
 
 from monitoring.canary import Canary
 from monitoring.databases import Condition
+from monitoring.invariants.status import samples as invariants
 from monitoring.rules import Sight, Trial
 from monitoring.verdicts import FAIL
 from nodes.client import Cluster
@@ -83,4 +84,4 @@ def databases() -> list[Condition]:
     return found
 
 
-SOURCES: dict[str, Any] = {"status": status, "canary": canary, "databases": databases}
+SOURCES: dict[str, Any] = {"status": status, "canary": canary, "databases": databases, "invariants": invariants}

@@ -24,6 +24,7 @@ LEADER = "group_leader"  # without one the store does not serve, whether its che
 HEADLINES = {
     ("node_answers", FAIL): "{} has not answered",
     (LEADER, FAIL): "{} has had no leader",
+    ("invariants", FAIL): "The invariant {} has been broken",
     (WATCH, FAIL): "{} has been silent",
     (WATCH, UNKNOWN): "{} has been silent",
 }

@@ -310,6 +310,19 @@ class Databases(Check):
         return Sample(database.name, worst([OK, *(state for state, _ in found)]), words, age_s)
 
 
+@dataclass(frozen=True, kw_only=True)
+class Invariants(Check):
+    """Each invariant that users have declared holds. A task of its own runs their queries (monitoring/invariants/)."""
+
+    name = "invariants"
+    title = "Invariants"
+    advice = "The page Invariants shows the transaction that broke it, or why its query fails."
+    source = "invariants"
+
+    def judge(self, facts: Sequence[Sample], known: Known) -> list[Sample]:
+        return list(facts) or [Sample(CLUSTER, OK, "no invariant is enabled")]
+
+
 def at_work(program: str, silent_s: float | None, watched_s: float) -> Sample:
     """Whether worker or beat runs, by the age of its last sign of life. One that has given none since somebody looks
     may be about to begin."""
@@ -338,8 +351,10 @@ def _parted(gone: Sequence[str], known: Known) -> list[Sample]:
 
 CHECKS: dict[str, type[Check]] = {
     check.name: check
-    for check in (NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, Canary, Databases)
-}
+    for check in (
+        NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, Canary, Databases, Invariants,
+    )
+}  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCH: "Watch"}
 """Of everything that has a state, in the order in which it is shown."""
 ADVICE = {name: check.advice for name, check in CHECKS.items()} | {

@@ -17,6 +17,7 @@ from kombu.exceptions import OperationalError
 
 from monitoring import notify, record, runs, signs
 from monitoring.health import RUN_CHECK, SELFCHECK
+from monitoring.invariants import checking
 from monitoring.models import Flip
 from monitoring.selfcheck import verdict
 
@@ -31,6 +32,12 @@ TOLD_AFTER_RESTART = timedelta(days=1)
 def run_check(self: Task, name: str, **thresholds: Any) -> None:
     """Run a check, and tell of what changed."""
     _tell_of(runs.run_check(self.request.id, name, thresholds))
+
+
+@shared_task(name="monitoring.run_invariants")
+def run_invariants() -> None:
+    """Checks the declared invariants that are due, and searches for the transactions that broke them."""
+    checking.run()
 
 
 @shared_task(name="monitoring.thin")

@@ -119,6 +119,16 @@ class Fate(msgspec.Struct, array_like=True):
     known_since: int = 0
 
 
+class Commits(msgspec.Struct, array_like=True):
+    """One page of a home's commits: `ids` by commit timestamp. A page may be empty although more follow; `next` is the
+    cursor of the next page, or "" after the last. The home has forgotten transactions that began at or before the
+    timestamp `known_since`."""
+
+    ids: dict[int, str]
+    next: str = ""
+    known_since: int = 0
+
+
 class TableColumn(msgspec.Struct, array_like=True, frozen=True):
     """A column of a table. If `has_default`, a new row takes the value `default`; with `default_is_now` the time of its
     transaction."""

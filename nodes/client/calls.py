@@ -30,6 +30,7 @@ from nodes.client.surroundings import Address, Surroundings
 from nodes.errors import BadRequest, NotFound, ResultsLost
 from nodes.requests import (
     NEWEST,
+    Commits,
     Fate,
     Leadership,
     Nodes,
@@ -45,12 +46,14 @@ from nodes.requests import (
 )
 from nodes.wire.credentials import CLIENT, OPERATOR, Credential
 from nodes.wire.protocol import (
+    AskCommits,
     AskShards,
     AskStatus,
     AskTables,
     AskTrace,
     AskTransactions,
     ChangeNodes,
+    CommitsAre,
     KeepNotes,
     LeadershipIs,
     NodesAre,
@@ -231,6 +234,14 @@ class Calls:
             if not known:
                 raise NotFound("nothing was committed under this key", transaction=id)
         return (await self._ask(lambda number, ms: AskTrace(number, known), TraceIs, timeout)).trace
+
+    async def commits(
+        self, home: str, first_ts: int, last_ts: int, after: str = "", timeout: float | None = None
+    ) -> Commits:
+        """Returns a page of the transactions that the group `home` committed from `first_ts` to `last_ts`. `after` is
+        the `next` of the previous page. Raises NotFound for an unknown group, BadRequest for a wrong range."""
+        answer = await self._ask(lambda n, ms: AskCommits(n, home, first_ts, last_ts, after), CommitsAre, timeout)
+        return answer.page
 
     async def note(self, notes: Iterable[tuple[str, int, str, str, str]], timeout: float | None = None) -> None:
         """Add to the traces of transactions what this program did for them elsewhere, such as in its own databases. A

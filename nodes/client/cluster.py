@@ -104,6 +104,7 @@ class Cluster:
     status = _blocking(Calls.status)
     transactions = _blocking(Calls.transactions)
     trace = _blocking(Calls.trace)
+    commits = _blocking(Calls.commits)
     note = _blocking(Calls.note)
     tables = _blocking(Calls.tables)
     table = _blocking(Calls.table)

@@ -125,6 +125,9 @@ class Decisions(Store, Protocol):
         """Ids and records of the commits that are not done."""
 
     def decision(self, txn: bytes) -> bytes | None: ...
+    def decisions_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+        """Returns one short page of the ids below `txn` and their decisions, newest first."""
+
     def newest(self) -> int:
         """The greatest date of a decision's id or of a key; 0 if there is none."""
 
@@ -225,6 +228,9 @@ class Engine(Store, Evaluator, Protocol):
         """`at_home`: this shard is the transactions' home, so that their records are kept for longer."""
 
     def outcome(self, txn: bytes, at_home: bool) -> bytes | None: ...
+    def home_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+        """Returns one short page of the ids below `txn` whose home this shard is, and their outcomes, newest first."""
+
     def newest_outcome(self) -> bytes:
         """The greatest id with a record, b"" if there is none."""
 

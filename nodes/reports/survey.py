@@ -13,19 +13,22 @@ from nodes import ids
 from nodes.core.membership import Members, NodeFacts
 from nodes.errors import NotFound, StoreError, Unavailable
 from nodes.replicas.driver import Driver
-from nodes.reports import doubts, status, transactions
+from nodes.reports import commits, doubts, status, transactions
 from nodes.reports.trace import STEPS_KEPT
-from nodes.requests import IN_DOUBT, Fate, Trace, Transactions
+from nodes.requests import IN_DOUBT, Commits, Fate, Trace, Transactions
 from nodes.runtime.messages import (
+    AskNodeCommits,
     AskNodeDoubts,
     AskNodeStatus,
     AskNodeTrace,
     AskNodeTransactions,
+    NodeCommitsAre,
     NodeDoubtsAre,
     NodeStatusIs,
     NodeTraceIs,
     NodeTransactionsAre,
 )
+from nodes.wire.protocol import AskCommits
 
 WAIT_S = 0.75  # well below SILENCE_S, after which a client turns to another node
 REMARKABLE_TICKS = 20  # one a second: each costs every node a look through its ring
@@ -152,6 +155,25 @@ class Survey:
 
         driver.gateway.inquiries.ask_fate(text, False, FATE_WAIT_MS, on_fate)
 
+    def list_commits(self, asked: AskCommits, then: Callable[[Commits | StoreError], None]) -> None:
+        """Reports one page of a home's commits, NotFound for an unknown group, or BadRequest."""
+        driver = self._driver()
+        try:
+            cursor = commits.cursor_of(asked)
+            if driver is None:
+                raise not_founded()
+            if asked.home not in self._around.members():
+                raise NotFound(f"there is no group {asked.home[:80]!r}")
+        except StoreError as error:
+            then(error)
+            return
+
+        def question(number: int) -> AskNodeCommits:
+            return AskNodeCommits(number, asked.home, asked.first_ts, asked.last_ts, cursor)
+
+        own = commits.of_node(driver, question(0))
+        self._ask(question, own, lambda answers: then(commits.of_leader(asked.home, answers.values())))
+
     # -- what happens
 
     def receive(self, peer: int, message: Any) -> bool:
@@ -165,10 +187,13 @@ class Survey:
         elif isinstance(message, AskNodeTrace):
             if driver is not None:
                 self._around.tell(peer, _trace(driver, message))
+        elif isinstance(message, AskNodeCommits):
+            if driver is not None:
+                self._around.tell(peer, commits.of_node(driver, message))
         elif isinstance(message, AskNodeDoubts):
             if driver is not None:
                 self._around.tell(peer, _doubts(driver, message))
-        elif isinstance(message, NodeStatusIs | NodeTransactionsAre | NodeTraceIs | NodeDoubtsAre):
+        elif isinstance(message, NodeStatusIs | NodeTransactionsAre | NodeTraceIs | NodeDoubtsAre | NodeCommitsAre):
             self._on_answer(peer, message)
         else:
             return False

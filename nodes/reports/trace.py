@@ -28,6 +28,7 @@ RING_EVENTS = RING_NOTES = 10_000
 NEWEST_KEPT, ABORTED_KEPT, SLOW_KEPT = 1_000, 500, 100
 SLOW_KEPT_US = 3_600_000_000  # the slowest of an hour are kept for the next one, too
 STATEMENTS_KEPT, STATEMENT_CHARACTERS, PARAMS_KEPT, STEPS_KEPT = 20, 2_000, 40, 200
+DISTINCT_KEPT = 200
 REMARKABLE_KEPT = 16
 REMARKABLE_AFTER_US = 1_000_000  # by then the shards have ended it, too
 
@@ -108,6 +109,7 @@ class Trace:
         self._records: dict[bytes, Record] = {}
         self._newest: deque[Record] = deque()
         self._aborted: deque[Record] = deque(maxlen=ABORTED_KEPT)
+        self._distinct: dict[tuple[str, ...], Record] = {}
         self._slow = Slowest()
         self._remarkable: deque[Record] = deque(maxlen=REMARKABLE_KEPT)
 
@@ -132,7 +134,7 @@ class Trace:
     ) -> Record:
         """An attempt has its id; `before` is the request's last one."""
         if len(self._newest) >= NEWEST_KEPT:
-            del self._records[self._newest.popleft().txn]
+            self._retire(self._newest.popleft())
         record = self._records[txn] = Record(txn, attempt, shards, self._clock_us())
         self._newest.append(record)
         record.add_statements(statements)
@@ -140,6 +142,17 @@ class Trace:
         if before is not None:
             before.retried_as = txn
         return record
+
+    def _retire(self, record: Record) -> None:
+        """Keeps the last commit of each sequence of statement texts. An application repeats a few of them, so a change
+        that somebody made by hand stays on record under load."""
+        del self._records[record.txn]
+        if record.commit_ts:
+            texts = tuple([statement[0] for statement in record.statements])
+            self._distinct.pop(texts, None)
+            self._distinct[texts] = record
+            if len(self._distinct) > DISTINCT_KEPT:
+                del self._distinct[next(iter(self._distinct))]
 
     def end(self, record: Record, state: str, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
         """`state` as in `Transaction`; the client is answered, or another attempt begins."""
@@ -195,7 +208,7 @@ class Trace:
         """The attempt, if it was this gateway's, and every step that is known here."""
         record = self._records.get(txn)
         if record is None:
-            kept = [*self._aborted, *self._slow.records()]
+            kept = [*self._aborted, *self._slow.records(), *self._distinct.values()]
             record = next((one for one in kept if one.txn == txn), None)
         events = [event for event in self._events if event[2] == txn]
         own = [self._told(event, "") for event in (record.steps if record else [])]

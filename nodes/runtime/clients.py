@@ -25,6 +25,7 @@ from nodes.wire.ages import Ages
 from nodes.wire.credentials import CLIENT, OPERATOR, Secrets
 from nodes.wire.protocol import (
     COMMIT,
+    AskCommits,
     AskFate,
     AskShards,
     AskStatus,
@@ -34,6 +35,7 @@ from nodes.wire.protocol import (
     Begin,
     Call,
     ChangeNodes,
+    CommitsAre,
     Done,
     Failed,
     FateIs,
@@ -139,6 +141,8 @@ class Clients:
             gateway.inquiries.transfer_leader(message.group, message.to, message.timeout_ms, then)
         elif isinstance(message, ChangeNodes):
             self._on_change_nodes(gateway, connection, message)
+        elif isinstance(message, AskCommits):
+            self._survey.list_commits(message, self._sender(connection, message.number, CommitsAre))
         elif isinstance(message, KeepNotes):
             _on_notes(gateway, connection, message)
         else:

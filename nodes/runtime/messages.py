@@ -18,7 +18,7 @@ from nodes.core.raft import messages as raft
 from nodes.core.roster import Order
 from nodes.core.txn import messages as txn
 from nodes.errors import ErrorInfo
-from nodes.requests import Decision, Reply, Result, Step, Transaction
+from nodes.requests import Commits, Decision, Reply, Result, Step, Transaction
 from nodes.wire.codec import Codec
 from nodes.wire.frames import MAX_NODE_BYTES
 from nodes.wire.protocol import FromClient, ToClient, Within
@@ -107,6 +107,24 @@ class DoubtFacts(msgspec.Struct, array_like=True, frozen=True):
 class NodeDoubtsAre(msgspec.Struct, array_like=True, tag=88):
     number: int
     facts: list[DoubtFacts]
+
+
+class AskNodeCommits(msgspec.Struct, array_like=True, tag=120):
+    """Asks the leader of `home` for one page of its commits (nodes/reports/commits.py)."""
+
+    number: int
+    home: str
+    first_ts: int
+    last_ts: int
+    cursor: bytes
+
+
+class NodeCommitsAre(msgspec.Struct, array_like=True, tag=121):
+    """`page` is None unless the node leads the group, which it does in `epoch`."""
+
+    number: int
+    epoch: int = 0
+    page: Commits | None = None
 
 
 class HandOver(msgspec.Struct, array_like=True, tag=74):
@@ -199,7 +217,7 @@ class GatewayTells(msgspec.Struct, array_like=True, tag=86):
 
 NodeQuestion = (
     AskNodeStatus | NodeStatusIs | AskNodeTransactions | NodeTransactionsAre | AskNodeTrace | NodeTraceIs
-    | AskNodeDoubts | NodeDoubtsAre
+    | AskNodeDoubts | NodeDoubtsAre | AskNodeCommits | NodeCommitsAre
     | HandOver | LedBy | MembersAre | CarryOut | RosterIs | Relay | Relayed | AskGateway | GatewayTells
 )  # fmt: skip
 NodeMessage = (

@@ -149,6 +149,9 @@ class SqliteEngine(SqliteStore):
             return bytes(record)
         return None
 
+    def home_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+        return self._records_before(_OUTCOMES[True], txn)
+
     def newest_outcome(self) -> bytes:
         union = " UNION ALL ".join(f"SELECT max(txn) AS txn FROM {table}" for table in _OUTCOMES.values())
         ((newest,),) = self._main.read(f"SELECT max(txn) FROM ({union})")

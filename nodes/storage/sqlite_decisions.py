@@ -47,6 +47,9 @@ class SqliteDecisions(SqliteStore):
             return bytes(record)
         return None
 
+    def decisions_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+        return self._records_before("decision", txn)
+
     def newest(self) -> int:
         ((txn,),) = self._main.read("SELECT max(txn) FROM decision")
         ((date,),) = self._main.read("SELECT max(date) FROM client_key")

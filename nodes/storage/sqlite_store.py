@@ -13,6 +13,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from nodes.storage.sqlite_errors import BROKEN, failure
 
 FORMAT = 7
 WITHOUT_CHECKSUMS = 6  # the same but for these
+PAGE_RECORDS, PAGE_BYTES = 500, 256 << 10
 
 _STATE_TABLE = """
 CREATE TABLE engine_state (one INTEGER PRIMARY KEY CHECK (one = 1), format INTEGER NOT NULL, applied INTEGER NOT NULL,
@@ -113,6 +115,22 @@ class SqliteStore:
     @property
     def configuration(self) -> Configuration | None:
         return self._configuration
+
+    def _records_before(self, table: str, txn: bytes) -> list[tuple[bytes, bytes]]:
+        """Returns one page of the ids below `txn` and their records, newest first. It is short enough for the loop."""
+        sql = f"SELECT txn, record FROM {table} WHERE txn < ? ORDER BY txn DESC LIMIT {PAGE_RECORDS}"
+        page: list[tuple[bytes, bytes]] = []
+        size = 0
+        try:
+            with closing(self._main.db.execute(sql, (txn,))) as rows:
+                for found, record in rows:
+                    page.append((found, record))
+                    size += len(record)
+                    if size >= PAGE_BYTES:
+                        break
+        except BROKEN as error:
+            raise failure(error, self.path) from error
+        return page
 
     # -- apply
     def begin(self) -> None:

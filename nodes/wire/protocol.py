@@ -16,6 +16,7 @@ import msgspec
 from nodes.errors import ErrorInfo
 from nodes.requests import (
     Begun,
+    Commits,
     Fate,
     Leadership,
     Nodes,
@@ -174,6 +175,22 @@ class NotesKept(msgspec.Struct, array_like=True, tag=25):
     number: int
 
 
+class AskCommits(Asked, array_like=True, tag=60):
+    """Asks for the commits of the group `home` with timestamps from `first_ts` to `last_ts`. `after` is the `next` of
+    the previous page. Answered by CommitsAre or Failed."""
+
+    number: int
+    home: str
+    first_ts: int
+    last_ts: int
+    after: str = ""
+
+
+class CommitsAre(msgspec.Struct, array_like=True, tag=61):
+    number: int
+    page: Commits
+
+
 class AskTables(Asked, array_like=True, tag=30):
     """The tables whose names come after `after`, in bytewise order, at most `most` of them; or only the one called
     `name`, if it is not "". They are those that were there when this was asked. Answered by TablesAre or Failed."""
@@ -234,9 +251,9 @@ class NodesAre(msgspec.Struct, array_like=True, tag=37):
 
 FromClient = (
     Call | Begin | Within | AskFate | AskStatus | AskTransactions | AskTrace | AskTables | AskShards | TransferLeader
-    | ChangeNodes | KeepNotes
+    | ChangeNodes | KeepNotes | AskCommits
 )  # fmt: skip
 ToClient = (
     Named | Done | Opened | Ran | Failed | FateIs | StatusIs | TransactionsAre | TraceIs | TablesAre | ShardsAre
-    | LeadershipIs | NodesAre | NotesKept
+    | LeadershipIs | NodesAre | NotesKept | CommitsAre
 )  # fmt: skip

@@ -94,6 +94,7 @@ class WebServer:
         }
         self._process: subprocess.Popen[bytes] | None = None
         self._worker: subprocess.Popen[bytes] | None = None
+        self._beat: subprocess.Popen[bytes] | None = None
 
     def manage(self, *arguments: str) -> str:
         """What `manage.py` prints, on this server's home."""
@@ -121,6 +122,12 @@ class WebServer:
             command = [*tied_to_us(), sys.executable, *celery, "--without-mingle"]
             self._worker = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
 
+    def start_beat(self) -> None:
+        """Starts Celery beat, which sends the periodic tasks to the worker."""
+        with self.log.with_name("beat").open("ab") as log:
+            command = [*tied_to_us(), sys.executable, "-m", "celery", "--app", "txstore.celery", "beat", "--pidfile="]
+            self._beat = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
+
     def pids(self) -> list[int]:
         """The server's process and its worker; none while it does not run."""
         if self._process is None or self._process.poll() is not None:
@@ -136,7 +143,7 @@ class WebServer:
         return False
 
     def stop(self) -> None:
-        for process in filter(None, (self._process, self._worker)):
+        for process in filter(None, (self._beat, self._process, self._worker)):
             process.terminate()
             try:
                 process.wait(15)

@@ -247,3 +247,18 @@ def test_a_repeated_message_cannot_grow_an_attempt_without_end(node: Node) -> No
     for _ in range(3 * traces.STEPS_KEPT):
         node.trace.note_at_gateway(steps.SENT, txn_of(1), "s1", 3)
     assert len(node.trace.find(txn_of(1))[1]) == traces.STEPS_KEPT
+
+
+def test_a_rare_statement_outlasts_any_number_of_common_ones_but_rare_ones_are_bounded() -> None:
+    trace = Node().trace
+
+    def commit(number: int, sql: str) -> None:
+        trace.end(trace.begin(txn_of(number), 1, ["s1"], [Statement(sql)], None), COMMITTED, commit_ts=number)
+
+    for number in range(1, 5_000):
+        commit(number, "by hand" if number == 500 else "common")
+    assert trace.find(txn_of(500))[0].statements[0].sql == "by hand"
+    assert trace.find(txn_of(501))[0] is None
+    for number in range(5_000, 5_000 + traces.NEWEST_KEPT + traces.DISTINCT_KEPT):
+        commit(number, f"rare {number}")
+    assert trace.find(txn_of(500))[0] is None

@@ -69,6 +69,15 @@ class CoordinatorState:
             known = decode_decision(record)
         return known
 
+    def commits_before(self, cursor: bytes) -> tuple[dict[bytes, int], bytes]:
+        """Returns the commit timestamps (0 for an abort) of one page of the ids below `cursor`, and the next cursor
+        (b"" after the last page)."""
+        page = self.store.decisions_before(cursor)
+        end = page[-1][0] if page else b""
+        decisions = [decode_decision(record) for _, record in page]
+        decisions += [each for txn, each in self._recent.items() if end <= txn < cursor]
+        return {each.txn: each.commit_ts for each in decisions}, end
+
     def key(self, key: bytes) -> KeyRecord | None:
         """What a client key belongs to, as long as that is kept."""
         known = self._keys.get(key)

@@ -128,9 +128,17 @@ class OutcomeRecord(msgspec.Struct, array_like=True):
     error: ErrorInfo | None = None
 
 
+class OutcomeHead(msgspec.Struct, array_like=True):
+    """The first fields of an OutcomeRecord. Decoding it skips the rows, which may be many."""
+
+    commit: bool
+    commit_ts: int
+
+
 encode = msgspec.msgpack.Encoder().encode
 decode_shard_entry: Any = msgspec.msgpack.Decoder(ShardEntry).decode
 decode_coordinator_entry: Any = msgspec.msgpack.Decoder(CoordinatorEntry).decode
 decode_decision: Any = msgspec.msgpack.Decoder(DecideTxn).decode
 decode_outcome: Any = msgspec.msgpack.Decoder(OutcomeRecord).decode
+decode_outcome_head: Any = msgspec.msgpack.Decoder(OutcomeHead).decode
 decode_prepared: Any = msgspec.msgpack.Decoder(PrepareTxn).decode

@@ -32,6 +32,7 @@ from nodes.core.txn.entries import (
     PrepareTxn,
     ShardEntry,
     decode_outcome,
+    decode_outcome_head,
     decode_prepared,
     decode_shard_entry,
     encode,
@@ -147,6 +148,14 @@ class ShardState:
         recent = self._unwritten.outcomes.get(txn)
         record = recent[0] if recent is not None else self.engine.outcome(txn, self.is_home_of(txn))
         return None if record is None else decode_outcome(record)
+
+    def commits_before(self, cursor: bytes) -> tuple[dict[bytes, int], bytes]:
+        """Returns the commit timestamps (0 for an abort) of one page of the ids below `cursor` whose home this shard
+        is, and the next cursor (b"" after the last page)."""
+        page = self.engine.home_outcomes_before(cursor)
+        end = page[-1][0] if page else b""
+        page += [(txn, each[0]) for txn, each in self._unwritten.outcomes.items() if each[1] and end <= txn < cursor]
+        return {txn: decode_outcome_head(record).commit_ts for txn, record in page}, end
 
     def _apply_one(self, entry: ShardEntry, data: bytes) -> None:
         if isinstance(entry, PrepareTxn):

@@ -1,0 +1,1 @@
+"""Invariants that users declare, and the search for the transaction that broke one (docs/invariants.md)."""

@@ -1,0 +1,50 @@
+"""Compares the rows of a query with the result that a user expects. Both have the JSON form of the REST API."""
+
+from __future__ import annotations
+
+import json
+from decimal import Decimal, InvalidOperation
+from typing import Any
+
+Rows = list[list[Any]]
+
+FORMS = 'Write one value (100, true, null, "text") or a list of rows ([[1, "a"], [2, "b"]]; [] means no rows).'
+ROWS_SHOWN, CHARACTERS_SHOWN = 20, 1_000
+
+
+def parse(text: str) -> Rows:
+    """Returns the rows that the text describes. Raises ValueError if it has none of the FORMS."""
+    try:
+        value = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=str)
+    except (ValueError, RecursionError, InvalidOperation) as error:
+        raise ValueError(FORMS) from error
+    rows = value if isinstance(value, list) else [[value]]
+    if not all(isinstance(row, list) and not any(isinstance(each, list | dict) for each in row) for row in rows):
+        raise ValueError(FORMS)
+    return rows
+
+
+def matches(expected: Rows, rows: Rows) -> bool:
+    """Returns whether both have the same values in the same order."""
+    return len(expected) == len(rows) and all(
+        len(wanted) == len(row) and all(map(_is_equal, wanted, row)) for wanted, row in zip(expected, rows, strict=True)
+    )
+
+
+def _is_equal(wanted: Any, value: Any) -> bool:
+    """Compares numbers exactly, although large and decimal ones arrive as strings."""
+    if not isinstance(wanted, Decimal):
+        return type(wanted) is type(value) and wanted == value
+    try:
+        return wanted == Decimal(str(value))
+    except InvalidOperation:
+        return False
+
+
+def describe(rows: Rows) -> str:
+    """Returns a result as a short text for people."""
+    is_single = len(rows) == 1 and len(rows[0]) == 1
+    text = json.dumps(rows[0][0] if is_single else rows[:ROWS_SHOWN], ensure_ascii=False)
+    text = text.strip('"') if is_single else text
+    is_cut = len(rows) > ROWS_SHOWN or len(text) > CHARACTERS_SHOWN
+    return f"{text[:CHARACTERS_SHOWN]} … ({len(rows)} rows)" if is_cut else text

@@ -1,0 +1,90 @@
+"""The search for the commit that broke an invariant, on invented histories, and the comparison of results."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from monitoring.invariants import expectation
+from monitoring.invariants.checking import conclusion
+from monitoring.invariants.search import search
+
+HELD, NOW = 1_000, 10**9
+
+
+@dataclass
+class History:
+    """The invariant holds at first, and each of `turns` breaks or heals it. `others` change nothing."""
+
+    turns: list[int]
+    others: range = range(0)
+    horizon: int = 1
+
+    def holds(self, ts):
+        return sum(turn <= ts for turn in self.turns) % 2 == 0 if ts >= self.horizon else None
+
+    def commits(self, first_ts, last_ts, most):
+        found = [ts for ts in (*self.turns, *self.others) if first_ts <= ts <= last_ts]
+        return found if len(found) <= most else None
+
+
+TURNS = st.sets(st.integers(HELD + 1, NOW), min_size=1, max_size=9).map(lambda s: sorted(s)[1 - len(s) % 2 :])
+LOAD = range(HELD, NOW, 10**6)
+
+
+@given(TURNS)
+def test_with_few_commits_the_first_and_the_last_break_are_proven(turns):
+    found = search(History(turns), HELD, NOW, 200)
+    assert (found.breaks, found.is_exhaustive) == (sorted({turns[0], turns[-1]}), True)
+
+
+@given(TURNS, st.integers(1, NOW + 5))
+def test_under_load_and_with_any_horizon_only_real_breaks_are_named_and_no_proof_is_claimed(turns, horizon):
+    found = search(History(turns, LOAD, horizon), HELD, NOW, 200)
+    assert set(found.breaks) <= set(turns[::2])
+    assert found.breaks or horizon > HELD
+    assert not found.is_exhaustive
+
+
+def test_under_load_a_break_that_lasted_a_hundredth_of_the_interval_is_found():
+    found = search(History([10**8 + 7, 11 * 10**7, 9 * 10**8 + 3], LOAD), HELD, NOW, 200)
+    assert found.breaks == [10**8 + 7, 9 * 10**8 + 3]
+    assert "healed and broke again" in conclusion(found, HELD)
+
+
+@pytest.mark.parametrize(("horizon", "words"), [(6_000, "reached back only to"), (NOW + 1, "no longer had")])
+def test_a_break_before_the_horizon_is_blamed_on_nobody(horizon, words):
+    found = search(History([5_000], horizon=horizon), HELD, NOW, 200)
+    assert found.breaks == []
+    assert words in conclusion(found, HELD)
+
+
+@pytest.mark.parametrize(
+    ("expected", "rows", "is_match"),
+    [
+        ("100", [["100"]], True),
+        ("0.1", [[0.1]], True),
+        ("1.5", [["1.5000"]], True),
+        ("9007199254740993", [["9007199254740992"]], False),
+        ("0", [[None]], False),
+        ("1", [[True]], False),
+        ("true", [[1]], False),
+        ("1", [["sNaN"]], False),
+        ("1", [[1], [1]], False),
+        ("[]", [], True),
+        ("null", [], False),
+        ('[[1, "a"]]', [[1, "a"]], True),
+        ("[[1]]", [[1, "a"]], False),
+    ],
+)
+def test_results_are_compared_exactly(expected, rows, is_match):
+    assert expectation.matches(expectation.parse(expected), rows) is is_match
+
+
+@pytest.mark.parametrize("text", ["abc", "[1]", "{}", "[[[1]]]", "[" * 2_000, "1e" + "9" * 99], ids=range(6))
+def test_a_wrong_expectation_is_refused_with_the_forms_that_work(text):
+    with pytest.raises(ValueError, match="Write one value"):
+        expectation.parse(text)
