@@ -8,7 +8,6 @@ being asked for waits for them. So a cluster that is slow to answer is not asked
 
 from __future__ import annotations
 
-import threading
 import time
 from typing import Any
 
@@ -18,16 +17,16 @@ from django.utils.module_loading import import_string
 from monitoring.canary import Canary
 from monitoring.databases import Condition
 from monitoring.invariants.status import samples as invariants
+from monitoring.metrics.shared import Shared
 from monitoring.rules import Sight, Trial
 from monitoring.verdicts import FAIL
 from nodes.client import Cluster
 from nodes.errors import StoreError
+from nodes.metrics.samples import Sample
 
 STATUS_S = 3.0
 FRESH_S = 0.5
 
-_lock = threading.Lock()
-_latest: tuple[float, Sight] | None = None
 _last: dict[str, Any] | None = None
 _heard_at = time.monotonic()
 _pair: tuple[int, int] | None = None
@@ -41,12 +40,19 @@ def cluster() -> Cluster:
 
 def status() -> Sight:
     """The cluster's wide status, at most FRESH_S older than the call."""
-    global _latest
-    with _lock:
-        if _latest is None or time.monotonic() - _latest[0] > FRESH_S:
-            sight = _ask_status()
-            _latest = (time.monotonic(), sight)
-        return _latest[1]
+    return _status.get(FRESH_S)
+
+
+def node_samples() -> list[Sample]:
+    """Returns the samples of all nodes that answer, at most FRESH_S older than the call."""
+    return _node_samples.get(FRESH_S)
+
+
+def _ask_samples() -> list[Sample]:
+    try:
+        return [] if status().status is None else cluster().metrics(timeout=STATUS_S)
+    except StoreError:
+        return []
 
 
 def _ask_status() -> Sight:
@@ -58,6 +64,9 @@ def _ask_status() -> Sight:
         return Sight(None, str(error), time.monotonic() - _heard_at, _last)
     _last, _heard_at = status, asked_at
     return Sight(status, last=status)
+
+
+_status, _node_samples = Shared(_ask_status), Shared(_ask_samples)
 
 
 def canary() -> Trial:

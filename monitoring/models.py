@@ -40,6 +40,15 @@ class CheckResult(models.Model):
         return f"{self.check_name} {self.state}"
 
 
+class Scrape(models.Model):
+    """The samples of the cluster at one moment (monitoring/metrics/recent.py). `steady_s` is its time in seconds on a
+    clock that nobody sets; only differences have a meaning."""
+
+    at = models.DateTimeField()
+    steady_s = models.FloatField()
+    data = models.BinaryField()
+
+
 class SignOfLife(models.Model):
     """When worker or beat was last at work, by its own clock."""
 

@@ -18,6 +18,7 @@ from kombu.exceptions import OperationalError
 from monitoring import notify, record, runs, signs
 from monitoring.health import RUN_CHECK, SELFCHECK
 from monitoring.invariants import checking
+from monitoring.metrics import recent, scrape
 from monitoring.models import Flip
 from monitoring.selfcheck import verdict
 
@@ -38,6 +39,12 @@ def run_check(self: Task, name: str, **thresholds: Any) -> None:
 def run_invariants() -> None:
     """Checks the declared invariants that are due, and searches for the transactions that broke them."""
     checking.run()
+
+
+@shared_task(name="monitoring.scrape")
+def collect_metrics() -> None:
+    """Stores the current samples of the cluster."""
+    recent.keep(scrape.of_cluster())
 
 
 @shared_task(name="monitoring.thin")

@@ -56,13 +56,13 @@ def named_in(pid_file: Path) -> Iterator[None]:
 def serve(config: Config) -> int:
     """Run the node; the exit status."""
     from nodes.network import listener
-    from nodes.runtime import node
+    from nodes.runtime import process
 
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s")
     logging.info("n%d runs %s code", config.node, "compiled" if compiled.is_running() else "interpreted")
     _interrupt_nobody()
     listener.allow_most_descriptors()
-    return node.serve(config)
+    return process.serve(config)
 
 
 def _interrupt_nobody() -> None:

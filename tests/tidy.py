@@ -60,6 +60,7 @@ RESERVED = [
             "nodes.runtime",
             "nodes.network",
             "nodes.helpers",
+            "nodes.metrics.endpoint",
             "nodes.client.aio",
             "txstore.web",
             "tests",

@@ -19,6 +19,7 @@ from txstore.api import (
     views,
 )
 from txstore.pages import docs, doubts, group, nodes
+from txstore.web.metrics import metrics
 
 admin.autodiscover()
 
@@ -68,6 +69,7 @@ urlpatterns = [
     path("docs/", include(DOCS_PAGES)),
     path("healthz", views.healthz),
     path("readyz", views.readyz),
+    path("metrics", metrics),
     path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
     path("admin/in-doubt/", include(DOUBT_PAGES)),

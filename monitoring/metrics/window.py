@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from nodes.metrics.samples import Labels, Sample
 
 Found = dict[Labels, float]
+STARTS = "txstore_node_starts_total"
 
 
 class Window:
@@ -25,7 +26,7 @@ class Window:
 
     def __init__(self, now: Iterable[Sample], before: Iterable[Sample], seconds: float) -> None:
         self._now, self._before = _by_name(now), _by_name(before)
-        self._seconds = seconds
+        self.seconds = seconds
 
     def values(
         self,
@@ -42,20 +43,24 @@ class Window:
         return {labels: merge(values) for labels, values in groups.items()}
 
     def increases(self, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None) -> Found:
-        """How much a counter has grown in the window. One that is lower than before began again at zero, as a new one
-        does."""
+        """Returns how much a counter has grown in the window. A new series, or one of a restarted node, began at zero.
+
+        A node that did not answer the earlier scrape is left out, because its growth is not known."""
         before, sums = self._before.get(name, {}), defaultdict[Labels, float](float)
         if not self._before:
             return {}
+        starts, starts_before = self._now.get(STARTS, {}), self._before.get(STARTS, {})
         for labels, value in self._now.get(name, {}).items():
-            if _fits(labels, where):
-                last = before.get(labels, 0.0)
+            node = _only(labels, ("node",))
+            if _fits(labels, where) and (node in starts_before or node not in starts):
+                has_restarted = name != STARTS and starts.get(node) != starts_before.get(node)
+                last = 0.0 if has_restarted else before.get(labels, 0.0)
                 sums[_only(labels, by)] += value - last if value >= last else value
         return dict(sums)
 
     def rates(self, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None) -> Found:
         """The growth of a counter in each second."""
-        return {labels: grown / self._seconds for labels, grown in self.increases(name, by, where).items()}
+        return {labels: grown / self.seconds for labels, grown in self.increases(name, by, where).items()}
 
     def quantiles(
         self, share: float, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None

@@ -28,6 +28,7 @@ from nodes.client.statements import Params, Rows, Steps, listed, statement
 from nodes.client.submission import Submission
 from nodes.client.surroundings import Address, Surroundings
 from nodes.errors import BadRequest, NotFound, ResultsLost
+from nodes.metrics.samples import Sample
 from nodes.requests import (
     NEWEST,
     Commits,
@@ -44,27 +45,8 @@ from nodes.requests import (
     Trace,
     Transactions,
 )
+from nodes.wire import protocol
 from nodes.wire.credentials import CLIENT, OPERATOR, Credential
-from nodes.wire.protocol import (
-    AskCommits,
-    AskShards,
-    AskStatus,
-    AskTables,
-    AskTrace,
-    AskTransactions,
-    ChangeNodes,
-    CommitsAre,
-    KeepNotes,
-    LeadershipIs,
-    NodesAre,
-    NotesKept,
-    ShardsAre,
-    StatusIs,
-    TablesAre,
-    TraceIs,
-    TransactionsAre,
-    TransferLeader,
-)
 
 TABLES_A_QUESTION = 500
 
@@ -213,7 +195,11 @@ class Calls:
 
     async def status(self, wide: bool = True, timeout: float | None = None) -> dict[str, Any]:
         """Nodes, groups, leaders, lag. `wide`: the node that is asked asks all others, too."""
-        return (await self._ask(lambda number, ms: AskStatus(number, wide), StatusIs, timeout)).status
+        return (await self._ask(lambda number, ms: protocol.AskStatus(number, wide), protocol.StatusIs, timeout)).status
+
+    async def metrics(self, timeout: float | None = None) -> list[Sample]:
+        """Returns the samples of all nodes that answer, each with the label `node` (docs/metrics.md)."""
+        return (await self._ask(lambda number, ms: protocol.AskMetrics(number), protocol.MetricsAre, timeout)).samples
 
     async def transactions(
         self, filter: str = NEWEST, limit: int = 50, after: str = "", timeout: float | None = None
@@ -221,7 +207,7 @@ class Calls:
         """A page of what the nodes remember: `newest`, `slow`, `aborted` or `in_doubt` ones; `after` is the `next` of
         the page before it. BadRequest for another filter, limit or cursor."""
         answer = await self._ask(
-            lambda number, ms: AskTransactions(number, filter, limit, after), TransactionsAre, timeout
+            lambda number, ms: protocol.AskTransactions(number, filter, limit, after), protocol.TransactionsAre, timeout
         )
         return answer.page
 
@@ -233,14 +219,16 @@ class Calls:
             known = (await self.fate(known, timeout)).transaction
             if not known:
                 raise NotFound("nothing was committed under this key", transaction=id)
-        return (await self._ask(lambda number, ms: AskTrace(number, known), TraceIs, timeout)).trace
+        return (await self._ask(lambda number, ms: protocol.AskTrace(number, known), protocol.TraceIs, timeout)).trace
 
     async def commits(
         self, home: str, first_ts: int, last_ts: int, after: str = "", timeout: float | None = None
     ) -> Commits:
         """Returns a page of the transactions that the group `home` committed from `first_ts` to `last_ts`. `after` is
         the `next` of the previous page. Raises NotFound for an unknown group, BadRequest for a wrong range."""
-        answer = await self._ask(lambda n, ms: AskCommits(n, home, first_ts, last_ts, after), CommitsAre, timeout)
+        answer = await self._ask(
+            lambda n, ms: protocol.AskCommits(n, home, first_ts, last_ts, after), protocol.CommitsAre, timeout
+        )
         return answer.page
 
     async def note(self, notes: Iterable[tuple[str, int, str, str, str]], timeout: float | None = None) -> None:
@@ -251,7 +239,7 @@ class Calls:
             told = msgspec.convert(list(notes), list[Note])
         except msgspec.ValidationError as error:
             raise BadRequest(f"a note is (id, at_us, step, group, detail): {error}; none was kept") from error
-        await self._ask(lambda number, ms: KeepNotes(number, told), NotesKept, timeout)
+        await self._ask(lambda number, ms: protocol.KeepNotes(number, told), protocol.NotesKept, timeout)
 
     async def tables(self, after: str = "", limit: int | None = None, timeout: float | None = None) -> list[Table]:
         """The tables in bytewise order of their names: those that come after `after`, at most `limit` of them."""
@@ -273,14 +261,16 @@ class Calls:
 
     async def shards(self, timeout: float | None = None) -> list[Shard]:
         """Every shard with its slots and nodes, `s0` first."""
-        return (await self._ask(lambda number, ms: AskShards(number), ShardsAre, timeout)).shards
+        return (await self._ask(lambda number, ms: protocol.AskShards(number), protocol.ShardsAre, timeout)).shards
 
     async def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> Leadership:
         """Have the node lead the group; returns when it does. NotFound for a group that is none and for a node
         without a replica of it, Unavailable while that node is down or far behind. The group's preferred leader gets
         it back after it was away."""
         return (
-            await self._ask(lambda number, ms: TransferLeader(number, group, node, ms), LeadershipIs, timeout)
+            await self._ask(
+                lambda number, ms: protocol.TransferLeader(number, group, node, ms), protocol.LeadershipIs, timeout
+            )
         ).leadership
 
     async def add_node(self, node: int, timeout: float | None = None) -> Nodes:
@@ -298,13 +288,17 @@ class Calls:
         return await self._change_nodes("replace", node, successor, False, timeout)
 
     async def _change_nodes(self, action: str, node: int, successor: int, fewer: bool, timeout: float | None) -> Nodes:
-        def question(number: int, ms: int) -> ChangeNodes:
-            return ChangeNodes(number, action, node, successor, fewer, ms)
+        def question(number: int, ms: int) -> protocol.ChangeNodes:
+            return protocol.ChangeNodes(number, action, node, successor, fewer, ms)
 
-        return (await self._ask(question, NodesAre, timeout)).nodes
+        return (await self._ask(question, protocol.NodesAre, timeout)).nodes
 
     async def _tables(self, name: str, after: str, most: int, timeout: float | None) -> list[Table]:
-        return (await self._ask(lambda number, ms: AskTables(number, name, after, most, ms), TablesAre, timeout)).tables
+        return (
+            await self._ask(
+                lambda number, ms: protocol.AskTables(number, name, after, most, ms), protocol.TablesAre, timeout
+            )
+        ).tables
 
     async def _ask(self, question: Question, answer: type[Answer], timeout: float | None) -> Answer:
         """A question that may be asked any number of times; `question` as in `questions`."""

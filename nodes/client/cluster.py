@@ -102,6 +102,7 @@ class Cluster:
     fate = _blocking(Calls.fate)
     fence = _blocking(Calls.fence)
     status = _blocking(Calls.status)
+    metrics = _blocking(Calls.metrics)
     transactions = _blocking(Calls.transactions)
     trace = _blocking(Calls.trace)
     commits = _blocking(Calls.commits)

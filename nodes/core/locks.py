@@ -157,6 +157,10 @@ class LockTable:
                 return older.txn, node
         return None
 
+    def count_locked(self) -> int:
+        """Returns how many rows, key ranges and tables are locked."""
+        return len(self._holders)
+
     def __len__(self) -> int:
         return len(self._held) + len(self._waiters)
 

@@ -71,7 +71,8 @@ class Execution:
         self.past = 0  # the timestamp as of which it is planned, if that is not now
         self._named = named
         self._on_named = on_named
-        self._on_end = on_end
+        self._answer_client = on_end
+        self._kind, self._begun_us = "write", gateway.surroundings.world.clock_us()
         self._bounds: list[Bound] = []
         self._made: Results = None  # those of an attempt, before its commit is proposed
         self._txn = b""
@@ -118,8 +119,13 @@ class Execution:
     def abandon(self) -> None:
         """Nobody waits for it any more: what can be stopped is stopped, and nobody is told anything."""
         self.is_abandoned = True
-        self._on_end = _tell_nobody
+        self._answer_client = _tell_nobody
         self._stop()
+
+    def _on_end(self, end: Reply | StoreError) -> None:
+        around, outcome = self.gateway.surroundings, end.info.code if isinstance(end, StoreError) else COMMITTED
+        around.counts.finished(self._kind, outcome, (around.world.clock_us() - self._begun_us) / 1e6)
+        self._answer_client(end)
 
     # -- reading
 
@@ -133,7 +139,7 @@ class Execution:
                 self.gateway.surroundings.counts.add(activity.READ)
                 self._answer("", 0, ts, rows)
 
-        request = self.request
+        request, self._kind = self.request, "read"
         wanted = Wanted(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         self.gateway.reads.begin(
             parts_of(self._bounds), self.deadline, self._as_of, then, self.is_doing, wanted, self.user

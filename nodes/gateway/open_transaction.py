@@ -277,6 +277,8 @@ class OpenTransaction:
         info = end.info if isinstance(end, StoreError) else None
         words = (info.code, info.message) if info is not None else ("", "")
         self.gateway.surroundings.trace.end(self._record, state, commit_ts, *words)
+        seconds = (self._record.ended_us - self._record.begun_us) / 1e6
+        self.gateway.surroundings.counts.finished("interactive", words[0] or COMMITTED, seconds)
         self._on_end(end)
         self._told(end if answer is None else answer)
 

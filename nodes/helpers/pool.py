@@ -138,6 +138,12 @@ class Helpers:
         self._loop.call_soon(self._hand_out)
         return lambda: self._give_up(asked)
 
+    def count_busy(self) -> int:
+        return sum(self._working.values())
+
+    def count_waiting(self) -> int:
+        return sum(not asked.is_over for queue in self._waiting.values() for asked in queue)
+
     def close(self) -> None:
         """The nursery ends then, and all helpers with it."""
         self._nursery.close()

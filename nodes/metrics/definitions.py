@@ -13,9 +13,6 @@ from typing import NamedTuple
 COUNTER, GAUGE, HISTOGRAM = "counter", "gauge", "histogram"
 NODE, WEB = "node", "web"
 
-LATENCY_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""Upper bounds in seconds. They fit what ends between one millisecond and ten seconds."""
-
 
 class Metric(NamedTuple):
     """`source` says which program measures it. `help` tells what the metric means and how to use it."""
@@ -26,7 +23,6 @@ class Metric(NamedTuple):
     labels: tuple[str, ...] = ()
     source: str = NODE
     is_essential: bool = False
-    buckets: tuple[float, ...] = ()
 
 
 def _essential(metric: Metric) -> Metric:
@@ -34,7 +30,7 @@ def _essential(metric: Metric) -> Metric:
 
 
 def _latency(name: str, help: str, labels: tuple[str, ...] = (), source: str = NODE) -> Metric:
-    return Metric(name, HISTOGRAM, help, labels, source, buckets=LATENCY_BUCKETS)
+    return Metric(name, HISTOGRAM, help, labels, source)
 
 
 TRANSACTIONS = (
@@ -42,14 +38,15 @@ TRANSACTIONS = (
         Metric(
             "txstore_transactions_total",
             COUNTER,
-            "Transactions and snapshot reads that this node has finished for clients. Its rate is the throughput.",
+            "Finished requests of the kinds read, write and interactive. The outcome is committed or an error code."
+            " The rate of the committed ones is the throughput.",
             ("kind", "outcome"),
         )
     ),
     _essential(
         _latency(
             "txstore_transaction_duration_seconds",
-            "Time from the arrival of a request at its gateway to the commit."
+            "Time from the arrival of a request, or the begin of an interactive transaction, to its commit."
             " Compare the 99th percentile with last week.",
             ("kind",),
         )
@@ -64,14 +61,10 @@ TRANSACTIONS = (
         )
     ),
     Metric(
-        "txstore_transactions_open", GAUGE, "Requests and interactive transactions that are under way now.", ("kind",)
-    ),
-    Metric(
-        "txstore_requests_refused_total",
-        COUNTER,
-        "Requests that were refused before anything happened."
-        " The reason tells whether a user or the node is at its limit.",
-        ("reason",),
+        "txstore_transactions_open",
+        GAUGE,
+        "Requests and interactive transactions that are under way now. Growth means that work piles up.",
+        ("kind",),
     ),
     _essential(
         _latency(
@@ -83,7 +76,15 @@ TRANSACTIONS = (
     Metric(
         "txstore_lock_waiters", GAUGE, "Transactions that wait for a lock now. The page of running work shows for whom."
     ),
-    Metric("txstore_locks_held", GAUGE, "Locks that the shards led by this node hold now."),
+    Metric(
+        "txstore_lock_blocking_seconds",
+        GAUGE,
+        "Longest time for which a lock holder has made others wait. Seconds mean that a transaction was left open.",
+        ("table",),
+    ),
+    Metric(
+        "txstore_locks_held", GAUGE, "Locks that the shards led by this node hold now. Large transactions raise it."
+    ),
     _essential(
         Metric(
             "txstore_in_doubt_transactions",
@@ -110,15 +111,6 @@ REPLICAS = (
             ("group",),
         )
     ),
-    _essential(
-        Metric(
-            "txstore_replica_lag_entries",
-            GAUGE,
-            "Log entries that are chosen and not applied by this replica."
-            " A number that grows means a slow disk or processor.",
-            ("group",),
-        )
-    ),
     Metric(
         "txstore_replica_epoch",
         GAUGE,
@@ -126,9 +118,9 @@ REPLICAS = (
         ("group",),
     ),
     Metric(
-        "txstore_replica_leaderships_total",
+        "txstore_replica_elections_won_total",
         COUNTER,
-        "How often this replica began to lead. More than a few in an hour mean an overloaded node or a bad network.",
+        "Elections won, without planned hand-overs. Several in an hour mean an overloaded node or a bad network.",
         ("group",),
     ),
     Metric(
@@ -138,33 +130,55 @@ REPLICAS = (
         ("group",),
     ),
     Metric(
-        "txstore_replica_compared_seconds",
-        GAUGE,
-        "Time since the replicas of this shard last agreed on the content of their rows.",
+        "txstore_replica_stores_received_total",
+        COUNTER,
+        "Copies of the whole store that this replica has fetched. Repeated ones mean that it cannot keep up.",
         ("group",),
     ),
     Metric(
-        "txstore_replica_stores_received_total",
-        COUNTER,
-        "Copies of the whole store that this replica had to fetch because the log did not reach back far enough.",
+        "txstore_log_applied_slot",
+        GAUGE,
+        "Last log entry that this replica has applied. Compare its growth between shards to find a hot one.",
         ("group",),
     ),
-    Metric("txstore_log_applied_entries_total", COUNTER, "Log entries that this replica has applied.", ("group",)),
-    Metric("txstore_log_entries", GAUGE, "Log entries that this replica keeps for others that lag behind.", ("group",)),
-    Metric("txstore_store_bytes", GAUGE, "Size of this replica's SQLite file.", ("group",)),
+    Metric(
+        "txstore_log_entries",
+        GAUGE,
+        "Log entries that this replica keeps for others that lag behind. It grows while a replica is away.",
+        ("group",),
+    ),
+    Metric(
+        "txstore_store_bytes",
+        GAUGE,
+        "Size of this replica's SQLite file. Compare shards to find uneven data.",
+        ("group",),
+    ),
 )
 
 JOURNAL = (
     _essential(
         _latency(
             "txstore_journal_sync_duration_seconds",
-            "Time that the disk took for one fdatasync of the journal."
+            "Time that the disk took to write and fdatasync one batch of the journal."
             " Each commit waits for it on a majority of the replicas.",
         )
     ),
-    Metric("txstore_journal_written_bytes_total", COUNTER, "Bytes that were appended to the journal."),
+    Metric(
+        "txstore_journal_sync_running_seconds",
+        GAUGE,
+        "Age of the sync that runs now, or 0. It shows a disk that hangs.",
+    ),
+    Metric(
+        "txstore_journal_written_bytes_total",
+        COUNTER,
+        "Bytes that were appended to the journal. Compare its rate with what the disk can write.",
+    ),
     Metric("txstore_journal_bytes", GAUGE, "Size of the journal on disk. It should shrink within minutes of a burst."),
-    Metric("txstore_journal_segments", GAUGE, "Files of the journal that are still needed."),
+    Metric(
+        "txstore_journal_segments",
+        GAUGE,
+        "Files of the journal that are still needed. Steady growth means that compaction is stuck.",
+    ),
 )
 
 PROCESS = (
@@ -174,18 +188,54 @@ PROCESS = (
             "How late the node's event loop ran its regular tick. Everything on the node waits for that long.",
         )
     ),
-    _essential(Metric("txstore_disk_free_bytes", GAUGE, "Free space where the node keeps its data.")),
-    Metric("txstore_disk_refuses_writes", GAUGE, "1 while the node refuses writes because of its disk."),
-    Metric("txstore_node_ready", GAUGE, "1 if the node takes part in its cluster and serves requests."),
+    _essential(
+        Metric("txstore_disk_free_bytes", GAUGE, "Free space where the node keeps its data. Keep it above 2 GiB.")
+    ),
+    Metric(
+        "txstore_disk_refuses_writes", GAUGE, "1 while the node refuses writes because of its disk. Make room there."
+    ),
+    Metric(
+        "txstore_node_ready",
+        GAUGE,
+        "1 if the node takes part in its cluster and serves requests. Wait for it after a restart.",
+    ),
     Metric("txstore_node_starts_total", COUNTER, "How often this node has started on its data. A jump means a crash."),
-    Metric("txstore_peer_connected", GAUGE, "1 if the connection to that other node is open.", ("peer",)),
-    Metric("txstore_client_connections", GAUGE, "Open connections of clients to this node."),
-    Metric("txstore_network_sent_bytes_total", COUNTER, "Bytes sent to other nodes and to clients.", ("to",)),
-    Metric("txstore_network_received_bytes_total", COUNTER, "Bytes received from other nodes and clients.", ("from",)),
-    Metric("txstore_helpers_busy", GAUGE, "Helper processes that run long statements now."),
-    Metric("txstore_helper_tasks_waiting", GAUGE, "Long statements that wait for a helper process."),
-    Metric("txstore_sql_plans_total", COUNTER, "Statement texts that had to be analysed because they were not cached."),
-    Metric("txstore_sql_plans_cached", GAUGE, "Statement texts whose analysis is cached."),
+    Metric("txstore_node_uptime_seconds", GAUGE, "Time since the node started. Setting the clock does not change it."),
+    Metric(
+        "txstore_peer_connected",
+        GAUGE,
+        "1 if the connection to that other node is open. A 0 between two running nodes means a network partition.",
+        ("peer",),
+    ),
+    Metric(
+        "txstore_client_connections",
+        GAUGE,
+        "Open connections of clients to this node. Steady growth means that a client leaks them.",
+    ),
+    Metric(
+        "txstore_network_sent_bytes_total",
+        COUNTER,
+        "Bytes sent to other nodes and to clients. Compare its rate with the bandwidth.",
+    ),
+    Metric(
+        "txstore_network_received_bytes_total",
+        COUNTER,
+        "Bytes received from other nodes and clients. It jumps while a store is copied.",
+    ),
+    Metric(
+        "txstore_helpers_busy", GAUGE, "Helper processes that run long statements now. At 8, further statements wait."
+    ),
+    Metric(
+        "txstore_helper_tasks_waiting",
+        GAUGE,
+        "Long statements that wait for a helper process. Look for expensive statements if it stays above 0.",
+    ),
+    Metric(
+        "txstore_sql_plans_total",
+        COUNTER,
+        "Statement texts that were not in the plan cache. Use parameters if the rate is high.",
+    ),
+    Metric("txstore_sql_plans_cached", GAUGE, "Statement texts whose analysis is cached. At 2,000, the cache is full."),
     _essential(
         Metric(
             "process_cpu_seconds_total",
@@ -193,38 +243,97 @@ PROCESS = (
             "Processor time used. A rate near 1 means that the node's loop is full.",
         )
     ),
-    _essential(Metric("process_resident_memory_bytes", GAUGE, "Physical memory used.")),
-    Metric("process_virtual_memory_bytes", GAUGE, "Virtual memory used."),
-    Metric("process_open_fds", GAUGE, "Open file descriptors."),
-    Metric("process_max_fds", GAUGE, "Limit of open file descriptors."),
-    Metric("process_start_time_seconds", GAUGE, "Start of the process, in seconds since 1970."),
-    Metric("txstore_build_info", GAUGE, "Always 1. The labels name the versions that run.", ("version", "python")),
+    _essential(
+        Metric("process_resident_memory_bytes", GAUGE, "Physical memory used. It should level off under steady load.")
+    ),
+    Metric(
+        "process_virtual_memory_bytes", GAUGE, "Virtual memory used. It matters only where address space is limited."
+    ),
+    Metric("process_open_fds", GAUGE, "Open file descriptors. Compare it with process_max_fds."),
+    Metric("process_max_fds", GAUGE, "Limit of open file descriptors. Near the limit, the node refuses clients."),
+    Metric(
+        "process_start_time_seconds", GAUGE, "Start of the process, in seconds since 1970. A change means a restart."
+    ),
+    Metric(
+        "txstore_build_info",
+        GAUGE,
+        "Always 1. The labels name the versions that run. Use them to follow an upgrade.",
+        ("code", "python"),
+    ),
 )
 
 AROUND = (
     _essential(
-        Metric("txstore_node_up", GAUGE, "1 if the node has answered the web server, 0 if not.", ("node",), WEB)
+        Metric(
+            "txstore_node_up",
+            GAUGE,
+            "1 if the node has answered the web server, 0 if not. At 0, read the node's log.",
+            ("node",),
+            WEB,
+        )
     ),
     _essential(
         Metric(
             "txstore_health_check_state",
             GAUGE,
-            "State of a health check for one subject: 0 ok, 1 unknown, 2 warn, 3 fail. The page Health has the words.",
+            "State of a health check for one subject: 0 ok, 1 unknown, 2 warn, 3 fail. The admin shows the reason.",
             ("check", "subject"),
             WEB,
         )
     ),
+    _essential(
+        Metric(
+            "txstore_replica_lag_entries",
+            GAUGE,
+            "Log entries that are chosen and not applied by a voting replica."
+            " A number that grows means a slow disk or processor.",
+            ("group", "node"),
+            WEB,
+        )
+    ),
     Metric(
-        "txstore_health_check_age_seconds",
+        "txstore_health_state",
         GAUGE,
-        "Time since a health check ran last. An old one means that the Celery worker or beat has stopped.",
-        ("check",),
+        "The overall verdict: 0 ok, 1 unknown, 2 warn, 3 fail. Look at it first.",
+        (),
+        WEB,
+    ),
+    Metric("txstore_cluster_up", GAUGE, "1 if any node answers the web server. At 0, all requests fail.", (), WEB),
+    Metric(
+        "txstore_group_has_leader", GAUGE, "1 if the group has a leader. At 0, it takes no writes.", ("group",), WEB
+    ),
+    Metric(
+        "txstore_group_voters",
+        GAUGE,
+        "Voting members of the group. A quorum is more than half of them.",
+        ("group",),
         WEB,
     ),
     Metric(
-        "txstore_program_silent_seconds",
+        "txstore_group_voters_up",
         GAUGE,
-        "Time since the Celery worker and beat last gave a sign of life.",
+        "Voting members that answer. Check it before you stop a node.",
+        ("group",),
+        WEB,
+    ),
+    Metric(
+        "txstore_group_compared_seconds",
+        GAUGE,
+        "Time since the replicas of a shard last compared rows and agreed. Minutes mean that no majority agrees.",
+        ("group",),
+        WEB,
+    ),
+    Metric(
+        "txstore_canary_duration_seconds",
+        GAUGE,
+        "Duration of the canary's last commit. It shows the latency even when no client is active.",
+        (),
+        WEB,
+    ),
+    Metric(
+        "txstore_celery_silent_seconds",
+        GAUGE,
+        "Time since the Celery worker and beat last gave a sign of life. Above 20 s, no checks run.",
         ("program",),
         WEB,
     ),
@@ -235,11 +344,29 @@ AROUND = (
         ("node",),
         WEB,
     ),
-    Metric("txstore_http_requests_total", COUNTER, "HTTP requests answered, by status code.", ("method", "code"), WEB),
-    _latency("txstore_http_request_duration_seconds", "Time to answer an HTTP request.", ("method",), WEB),
-    Metric("txstore_http_requests_waiting", GAUGE, "HTTP requests that wait for a thread.", (), WEB),
-    Metric("txstore_http_connections", GAUGE, "Open HTTP connections.", (), WEB),
-    Metric("txstore_database_up", GAUGE, "1 if a registered PostgreSQL database can be reached.", ("database",), WEB),
+    Metric(
+        "txstore_http_requests_total",
+        COUNTER,
+        "HTTP requests answered, by status code. 429 and 503 mean that callers reach limits.",
+        ("code",),
+        WEB,
+    ),
+    _latency(
+        "txstore_http_request_duration_seconds",
+        "Time to answer an HTTP request. Compare it with the duration of transactions to see what the web server adds.",
+        (),
+        WEB,
+    ),
+    Metric(
+        "txstore_http_requests_waiting",
+        GAUGE,
+        "HTTP requests that wait for a thread. Add a web server if it stays above 0.",
+        (),
+        WEB,
+    ),
+    Metric(
+        "txstore_http_connections", GAUGE, "Open HTTP connections. Compare it with TXSTORE_WEB_CONNECTIONS.", (), WEB
+    ),
     Metric(
         "txstore_database_oldest_prepared_seconds",
         GAUGE,
@@ -247,7 +374,6 @@ AROUND = (
         ("database",),
         WEB,
     ),
-    Metric("txstore_alerts_firing", GAUGE, "Alerts that fire now, by severity.", ("severity",), WEB),
 )
 
 METRICS = {metric.name: metric for metric in (*TRANSACTIONS, *REPLICAS, *JOURNAL, *PROCESS, *AROUND)}

@@ -7,8 +7,11 @@ and `NAME_count`.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
+
+BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+"""Every histogram has these upper bounds, in seconds."""
 
 Labels = tuple[tuple[str, str], ...]
 """Names and values, sorted by name."""
@@ -22,22 +25,31 @@ class Sample(NamedTuple):
     value: float
 
 
-class Histogram:
-    """Counts values by their size. An observation costs well under a microsecond."""
+def sample(name: str, value: float, **labels: str) -> Sample:
+    """Returns a sample with sorted labels."""
+    return Sample(name, tuple(sorted(labels.items())), float(value))
 
-    def __init__(self, buckets: Sequence[float]) -> None:
-        self._bounds = list(buckets)
-        self._counts = [0] * (len(buckets) + 1)
+
+def with_label(samples: Iterable[Sample], label: str, text: str) -> list[Sample]:
+    """Returns the samples with one more label."""
+    return [Sample(name, tuple(sorted((*labels, (label, text)))), value) for name, labels, value in samples]
+
+
+class Histogram:
+    """Counts durations in seconds by their size. One thread may observe while another one reads."""
+
+    def __init__(self) -> None:
+        self._counts = [0] * (len(BUCKETS) + 1)
         self._sum = 0.0
 
-    def observe(self, value: float) -> None:
-        self._counts[bisect_left(self._bounds, value)] += 1
-        self._sum += value
+    def observe(self, seconds: float) -> None:
+        self._counts[bisect_left(BUCKETS, seconds)] += 1
+        self._sum += seconds
 
-    def samples(self, name: str, labels: Labels = ()) -> Iterator[Sample]:
-        total = 0
-        for bound, count in zip([*map(str, self._bounds), "+Inf"], self._counts, strict=True):
+    def samples(self, name: str) -> Iterator[Sample]:
+        total = 0.0
+        for bound, count in zip([*map(str, BUCKETS), "+Inf"], self._counts, strict=True):
             total += count
-            yield Sample(f"{name}_bucket", tuple(sorted((*labels, ("le", bound)))), total)
-        yield Sample(f"{name}_sum", labels, self._sum)
-        yield Sample(f"{name}_count", labels, total)
+            yield Sample(f"{name}_bucket", (("le", bound),), total)
+        yield Sample(f"{name}_sum", (), self._sum)
+        yield Sample(f"{name}_count", (), total)

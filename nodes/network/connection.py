@@ -52,6 +52,8 @@ class Owner(ABC):
     limits: Limits
     log: logging.Logger
     refusals: Sparing
+    sent_bytes: int
+    received_bytes: int
 
     @abstractmethod
     def begin_handshake(self, is_dialler: bool) -> Handshake: ...
@@ -141,6 +143,7 @@ class Connection(asyncio.Protocol):
         data = b"".join(self._output)
         self._output.clear()
         self._transport.write(data)
+        self._owner.sent_bytes += len(data)
         waiting = self._transport.get_write_buffer_size()
         if waiting > self._owner.limits.buffer_bytes:
             self.refuse(f"{waiting} bytes wait to be read by the other end")
@@ -198,6 +201,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(encode_frame(body))
 
     def data_received(self, data: bytes) -> None:
+        self._owner.received_bytes += len(data)
         bodies = self._splitter.feed(data)
         while not self._is_closed:
             try:

@@ -86,9 +86,9 @@ class Transport(Owner):
         self.incarnations: dict[int, bytes] = {}  # of each peer, as its newest connection says
         self.gone: set[int] = set()
         self.on_removed: Callable[[], None] = lambda: None
-        self._node = node
+        self.sent_bytes = self.received_bytes = 0
+        self._node, self._listen = node, listen
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
-        self._listen = listen
         self._secrets = secrets
         self._cluster_id, self._incarnation = cluster_id, incarnation
         self._decode = decode
@@ -107,7 +107,7 @@ class Transport(Owner):
         self._clients_to_flush: list[Connection] = []
         self._peers_to_flush: list[Connection] = []
         self._is_flush_due = self._is_started = self._is_stopped = False
-        self._door, self._clients = Door(partial(Connection, self), self.limits.strangers, log), 0
+        self._door, self.clients = Door(partial(Connection, self), self.limits.strangers, log), 0
         self._retry_now: dict[int, asyncio.Event] = {}
         self._diallers: dict[int, asyncio.Task[None]] = {}
 
@@ -140,6 +140,10 @@ class Transport(Owner):
         """The port listened on, the one the system chose if 0 was asked for."""
         assert self._is_started, "the transport is not started"
         return self._door.port
+
+    def peers(self) -> list[int]:
+        """Returns the numbers of the other nodes."""
+        return list(self._addresses)
 
     def send(self, peer: int, payload: bytes) -> None:
         """Queue one frame; dropped if the peer is not connected."""
@@ -213,8 +217,8 @@ class Transport(Owner):
         return ""
 
     def _refuse_if_full(self, connection: Connection) -> None:
-        if self._clients >= self.limits.clients:
-            raise Full(f"{node_name(self._node)} has {self._clients} connections of clients, as many as it may")
+        if self.clients >= self.limits.clients:
+            raise Full(f"{node_name(self._node)} has {self.clients} connections of clients, as many as it may")
         if descriptors_left(connection.descriptor) <= FOR_FILES + FOR_NODES:
             raise Full(f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes")
 
@@ -223,7 +227,7 @@ class Transport(Owner):
         peer = connection.peer
         assert peer is not None, "an established connection has a peer"
         if peer.role != NODE:
-            self._clients += 1
+            self.clients += 1
             connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
         elif connection.expected:
             self._on_dialled(connection, peer.node)
@@ -235,7 +239,7 @@ class Transport(Owner):
         self._outdated.discard(connection)
         self._door.is_known(connection)
         if was_established and connection.peer is not None and connection.peer.role != NODE:
-            self._clients -= 1
+            self.clients -= 1
         if self._is_stopped or not was_established or connection.peer is None:
             return
         peer = connection.peer.node

@@ -28,6 +28,7 @@ from nodes.replicas.comparison import Comparison
 from nodes.replicas.rebalance import Rebalance
 from nodes.replicas.transfer import Transfer
 from nodes.reports.activity import LEADS, LEADS_NO_MORE, REPLICA_RENEWED, REPLICA_STOPPED
+from nodes.reports.lock_waits import LockWaits
 from nodes.runtime.messages import COMPARISON_MESSAGES, TAKE_OVERS, TRANSFER_MESSAGES, CarryOut, HandOver, LedBy
 
 if TYPE_CHECKING:
@@ -62,6 +63,8 @@ class Group:
         self.store = store
         self.transfer = Transfer(self, stores, driver.boot << 40)
         self.comparison = Comparison(self)
+        self.lock_waits = LockWaits(driver.counts.lock_waits, driver.world.steady_ms)
+        self.elections_won = 0
         self.node = driver.node
         self.served_epoch = 0
         self._own_epoch = 0  # led here, and an entry of it is applied
@@ -155,6 +158,7 @@ class Group:
         """What is applied again after a restart happened at another time: it is not noted."""
         if self.applied_slot >= self._recovered_slot:
             self.driver.trace.note(step, txn, self.group, detail)
+            self.lock_waits.on_step(step, txn, detail)
 
     # -- driven by the node
 
@@ -212,6 +216,7 @@ class Group:
         self.machine.tick()
         self.transfer.tick()
         self.comparison.tick()
+        self.lock_waits.tick(self.machine)
 
     def replace(self, store: Store, epoch: int) -> None:
         """The store of the leader of `epoch` is this one's now, and the state machine is built anew from it."""
@@ -372,4 +377,5 @@ class Group:
             self.served_epoch = self.log.epoch
             self.rebalance.begin(self.log.handed_over)
             self.machine.lead()
+            self.elections_won += 0 if self.log.handed_over else 1
             self.driver.changes.note(LEADS, self.node, self.group)

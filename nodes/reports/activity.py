@@ -14,11 +14,14 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from nodes.metrics.samples import Histogram
+
 SECONDS_KEPT = 180
 CHANGES_KEPT = 100
 SAME_CHANGE_MS = 10_000
 
 COMMITTED, ABORTED, READ = range(3)
+KINDS = ("read", "write", "interactive")
 
 STARTED, LEADS, LEADS_NO_MORE = "started", "leads", "leads no more"
 REPLICA_STOPPED, REPLICA_RENEWED = "replica stopped", "replica renewed"
@@ -35,6 +38,16 @@ class Counts:
         self._second = 0
         self._seconds: deque[list[int]] = deque(maxlen=SECONDS_KEPT)
         self.causes: Counter[str] = Counter()  # of what was aborted
+        self.outcomes = {kind: {"committed": 0, "unavailable": 0} for kind in KINDS}
+        self.durations = {kind: Histogram() for kind in KINDS}
+        self.lock_waits = Histogram()
+
+    def finished(self, kind: str, outcome: str, seconds: float) -> None:
+        """Counts a request for the metrics. `kind` is one of KINDS; `outcome` is "committed" or an error's code."""
+        outcomes = self.outcomes[kind]
+        outcomes[outcome] = outcomes.get(outcome, 0) + 1
+        if outcome == "committed" and seconds >= 0:  # The clock may have been set back.
+            self.durations[kind].observe(seconds)
 
     def add(self, kind: int) -> None:
         self._current[kind] += 1

@@ -72,7 +72,7 @@ def of_node(driver: Driver, wide: bool) -> Status:
     live = len(driver.gateway.attempts) + len(driver.gateway.reads.running)
     own = {
         "groups": [_of_group(group) for group in driver.groups.values()],
-        "in_doubt": _doubts(driver),
+        "in_doubt": doubts_of(driver),
         "requests": dict(zip(REQUESTS, (live, *driver.counts.totals), strict=True)),
         "aborts": dict(sorted(driver.counts.causes.items())),
         "refusal": driver.disk.trouble,
@@ -124,7 +124,8 @@ def _ago_ms(group: Group, tick: int | None) -> int | None:
     return None if tick is None else (group.now - tick) * TICK_MS
 
 
-def _doubts(driver: Driver) -> dict[str, int]:
+def doubts_of(driver: Driver) -> dict[str, int]:
+    """Returns `count` and `oldest_ms` of the transactions that are in doubt at this node's leaders."""
     leaderships = [
         group.machine.leading.doubts
         for group in driver.groups.values()

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from nodes import ids
 from nodes.core.membership import Members, NodeFacts
 from nodes.errors import NotFound, StoreError, Unavailable
+from nodes.metrics.samples import Sample
 from nodes.replicas.driver import Driver
 from nodes.reports import commits, doubts, status, transactions
 from nodes.reports.trace import STEPS_KEPT
@@ -19,11 +20,13 @@ from nodes.requests import IN_DOUBT, Commits, Fate, Trace, Transactions
 from nodes.runtime.messages import (
     AskNodeCommits,
     AskNodeDoubts,
+    AskNodeMetrics,
     AskNodeStatus,
     AskNodeTrace,
     AskNodeTransactions,
     NodeCommitsAre,
     NodeDoubtsAre,
+    NodeMetricsAre,
     NodeStatusIs,
     NodeTraceIs,
     NodeTransactionsAre,
@@ -53,6 +56,8 @@ class Around(Protocol):
     def later(self, seconds: float, then: Callable[[], None]) -> None: ...
 
     def clock_ms(self) -> int: ...
+
+    def own_metrics(self) -> list[Sample]: ...
 
     def own_status(self, wide: bool) -> dict[str, Any]: ...
 
@@ -88,6 +93,14 @@ class Survey:
             then(own | status.merged(statuses, self._around.addresses, since_ms, self._around.members()))
 
         self._ask(AskNodeStatus, NodeStatusIs(0, own), told)
+
+    def metrics(self, then: Callable[[list[Sample]], None]) -> None:
+        """Collects the samples of all nodes that answer."""
+
+        def merge(answers: Answers) -> None:
+            then([each for node in sorted(answers) for each in answers[node].samples])
+
+        self._ask(AskNodeMetrics, NodeMetricsAre(0, self._around.own_metrics()), merge)
 
     def newcomer(self, node: int, then: Callable[[NodeFacts | None], None]) -> None:
         """What a node says of itself that asks any of the others, or this one, to be let in."""
@@ -181,6 +194,8 @@ class Survey:
         driver = self._driver()
         if isinstance(message, AskNodeStatus):
             self._around.tell(peer, NodeStatusIs(message.number, self._around.own_status(True)))
+        elif isinstance(message, AskNodeMetrics):
+            self._around.tell(peer, NodeMetricsAre(message.number, self._around.own_metrics()))
         elif isinstance(message, AskNodeTransactions):
             if driver is not None:
                 self._around.tell(peer, _transactions(driver, message))
@@ -193,7 +208,9 @@ class Survey:
         elif isinstance(message, AskNodeDoubts):
             if driver is not None:
                 self._around.tell(peer, _doubts(driver, message))
-        elif isinstance(message, NodeStatusIs | NodeTransactionsAre | NodeTraceIs | NodeDoubtsAre | NodeCommitsAre):
+        elif isinstance(
+            message, NodeStatusIs | NodeTransactionsAre | NodeTraceIs | NodeDoubtsAre | NodeCommitsAre | NodeMetricsAre
+        ):
             self._on_answer(peer, message)
         else:
             return False

@@ -27,6 +27,7 @@ from nodes.wire.protocol import (
     COMMIT,
     AskCommits,
     AskFate,
+    AskMetrics,
     AskShards,
     AskStatus,
     AskTables,
@@ -41,6 +42,7 @@ from nodes.wire.protocol import (
     FateIs,
     KeepNotes,
     LeadershipIs,
+    MetricsAre,
     Named,
     NodesAre,
     NotesKept,
@@ -125,6 +127,9 @@ class Clients:
     def _on_question(self, connection: Connection, message: Any) -> None:
         if isinstance(message, AskStatus):
             self._survey.status(message.wide, self._sender(connection, message.number, StatusIs))
+            return
+        if isinstance(message, AskMetrics):
+            self._survey.metrics(self._sender(connection, message.number, MetricsAre))
             return
         if isinstance(message, AskTransactions | AskTrace):
             self._on_survey(connection, message)

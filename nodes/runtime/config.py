@@ -8,6 +8,7 @@ secrets = "…"                          the folder of the credentials (nodes/wi
 shards = 6
 replicas = 3
 engine = "sqlite"
+metrics = "127.0.0.1:9101"             may be left out: where the node serves /metrics
 [nodes]                                the founders, number -> address; a node that is none of them asks to join
 1 = "127.0.0.1:7101"
 [joined]                               may be left out: members that joined since, whom a new node asks as well
@@ -50,6 +51,7 @@ VARIABLES = {
     "nodes": "TXSTORE_NODES_AT",
 }
 ADVERTISE = "TXSTORE_ADVERTISE"
+METRICS = "TXSTORE_METRICS"
 # A name longer than DNS has them cannot be asked for: looking it up would not fail, but break.
 HOST = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$|\[[0-9A-Fa-f:.]+\]$")
 
@@ -71,6 +73,12 @@ class Config:
     advertise: tuple[str, int]
     joined: dict[int, tuple[str, int]] = field(default_factory=dict)
     constants: Constants = field(default_factory=Constants)
+    metrics: tuple[str, int] | None = None
+
+    @property
+    def removed_file(self) -> Path:
+        """This file exists once the node has been removed from its cluster."""
+        return self.data / "removed"
 
 
 def load(path: Path) -> Config:
@@ -83,6 +91,7 @@ def load(path: Path) -> Config:
         "constants": raw.pop("constants", {}),
         "joined": raw.pop("joined", {}),
         "advertise": raw.pop("advertise", None),
+        "metrics": raw.pop("metrics", None),
     }
     if raw.keys() != VARIABLES.keys():
         raise ConfigError(f"{path}: these settings are missing or unknown: {sorted(raw.keys() ^ VARIABLES.keys())}")
@@ -97,6 +106,7 @@ def from_environment(environment: Mapping[str, str]) -> Config:
     raw: dict[str, Any] = {name: environment[variable] for name, variable in VARIABLES.items()}
     for name in NUMBERS:
         raw[name] = int(raw[name]) if raw[name].isascii() and raw[name].isdecimal() else raw[name]
+    raw["metrics"] = environment.get(METRICS)
     listed = enumerate(raw["nodes"].split(","), start=1)
     nodes = {str(number): address.strip() for number, address in listed}
     return _checked("environment", raw | {"nodes": nodes, "advertise": environment.get(ADVERTISE)})
@@ -120,6 +130,7 @@ def _checked(path: str, raw: dict[str, Any]) -> Config:
         engine=_engine(path, raw["engine"]),
         nodes=nodes,
         joined=joined,
+        metrics=_address(path, raw["metrics"]) if raw["metrics"] else None,
         constants=_constants(path, raw.get("constants", {})),
     )
 

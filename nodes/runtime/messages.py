@@ -18,6 +18,7 @@ from nodes.core.raft import messages as raft
 from nodes.core.roster import Order
 from nodes.core.txn import messages as txn
 from nodes.errors import ErrorInfo
+from nodes.metrics.samples import Sample
 from nodes.requests import Commits, Decision, Reply, Result, Step, Transaction
 from nodes.wire.codec import Codec
 from nodes.wire.frames import MAX_NODE_BYTES
@@ -56,6 +57,17 @@ class AskNodeStatus(msgspec.Struct, array_like=True, tag=65):
 class NodeStatusIs(msgspec.Struct, array_like=True, tag=66):
     number: int
     status: dict[str, Any]
+
+
+class AskNodeMetrics(msgspec.Struct, array_like=True, tag=67):
+    """Asks another node for its samples (nodes/reports/metrics.py)."""
+
+    number: int
+
+
+class NodeMetricsAre(msgspec.Struct, array_like=True, tag=68):
+    number: int
+    samples: list[Sample]
 
 
 class AskNodeTransactions(msgspec.Struct, array_like=True, tag=70):
@@ -217,7 +229,7 @@ class GatewayTells(msgspec.Struct, array_like=True, tag=86):
 
 NodeQuestion = (
     AskNodeStatus | NodeStatusIs | AskNodeTransactions | NodeTransactionsAre | AskNodeTrace | NodeTraceIs
-    | AskNodeDoubts | NodeDoubtsAre | AskNodeCommits | NodeCommitsAre
+    | AskNodeDoubts | NodeDoubtsAre | AskNodeCommits | NodeCommitsAre | AskNodeMetrics | NodeMetricsAre
     | HandOver | LedBy | MembersAre | CarryOut | RosterIs | Relay | Relayed | AskGateway | GatewayTells
 )  # fmt: skip
 NodeMessage = (

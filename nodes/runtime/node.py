@@ -10,25 +10,22 @@ write; so does an exception that nobody foresaw (a half-done turn must not go on
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import secrets
 import signal
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
-
-import apsw
-import uvloop
 
 from nodes.core.engine import Store
 from nodes.core.founding import Boot, Founder, Founding, Here, Incarnation, Open, Opened
 from nodes.core.membership import Members, Roster, facts_of
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import Corrupt, ReplicaStopped, Unavailable
 from nodes.helpers.nursery import Nursery
+from nodes.metrics.endpoint import Endpoint
+from nodes.metrics.samples import Sample
 from nodes.network.known_nodes import KnownNodes
 from nodes.network.transport import Transport
 from nodes.replicas.compaction import read_records
@@ -36,6 +33,7 @@ from nodes.replicas.driver import Driver
 from nodes.replicas.router import place
 from nodes.reports import status
 from nodes.reports.activity import LOST, REACHED
+from nodes.reports.metrics import NodeMetrics
 from nodes.reports.survey import Survey
 from nodes.runtime.clients import Clients
 from nodes.runtime.config import Config, ConfigError
@@ -96,7 +94,10 @@ class Node:
         await started  # incarnation and boot are durable before anybody hears of them
         self._transport = self._make_transport()
         self._transport.on_removed = self._removed
+        self._metrics = NodeMetrics(self.number, self._boot, self._journal, self._transport, self._world.helpers)
         await self._transport.start()
+        if self.config.metrics is not None:
+            Endpoint(self.own_metrics, self._loop).start(*self.config.metrics)
         log.info("n%d listens on %s:%d", self.config.node, *self.config.listen)
         if self.number not in self.config.nodes and not self._founder.is_open:
             log.info("n%d is no founder: it asks to be let in, until an operator adds it", self.number)
@@ -104,7 +105,7 @@ class Node:
             self._open(self._founder.founding)
         collect_from_now_on()
         self._garbage = Garbage()
-        Ticker(self._loop, self._tick, lambda: self._journal.ticket).start()
+        Ticker(self._loop, self._tick, lambda: self._journal.ticket, self._metrics.loop_delays).start()
         code = await self._ended
         await self._transport.stop()
         return code
@@ -217,7 +218,7 @@ class Node:
             self._removed()
 
     def _removed(self) -> None:
-        _removed_file(self.config).touch()
+        self.config.removed_file.touch()
         log.critical("n%d %s", self.number, REMOVED)
         self._loop.call_later(TICK_MS / 1000, self._end, MUST_NOT_RUN)
 
@@ -306,6 +307,9 @@ class Node:
     def clock_ms(self) -> int:
         return self._world.clock_ms()
 
+    def own_metrics(self) -> list[Sample]:
+        return self._metrics.collect(self.driver)
+
     def own_status(self, wide: bool) -> dict[str, Any]:
         own = status.of_node(self.driver, wide) if self.driver else status.of_nothing()
         founding = self._founder.founding
@@ -366,29 +370,3 @@ class Node:
 def open_store(group: str, path: Path) -> Store:
     """The kind of store that a group has."""
     return SqliteDecisions(path) if group[0] == "c" else SqliteEngine(path)
-
-
-def _removed_file(config: Config) -> Path:
-    """It lies there when the node was removed from its cluster."""
-    return config.data / "removed"
-
-
-def serve(config: Config) -> int:
-    """Run a node until SIGTERM or a failure; the exit status."""
-    if _removed_file(config).exists():
-        log.critical("n%d %s", config.node, REMOVED)
-        return MUST_NOT_RUN
-    gc.disable()  # what a start makes is kept
-    nursery = Nursery()  # before this process has threads
-    try:
-        with ExitStack() as behind, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-
-            async def run() -> int:
-                node = Node(config, nursery)
-                behind.callback(node.close)
-                return await node.run()
-
-            return runner.run(run())
-    except (ConfigError, Corrupt, ReplicaStopped, Unavailable, OSError, apsw.Error) as error:
-        log.critical("n%d cannot start: %s", config.node, error)
-        return 2 if isinstance(error, ConfigError) else 74

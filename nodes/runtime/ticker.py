@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable
 
 from nodes.core.replicated_log import TICK_MS, Timing
+from nodes.metrics.samples import Histogram
 
 _TICK_S = TICK_MS / 1000
 _BEAT = Timing().heartbeat
@@ -22,10 +23,14 @@ _EARLY = 0.1  # of a tick: so much too early a timer of the loop may come
 
 
 class Ticker:
-    """Calls `tick(place)`; at place 0 the groups beat. `ticket` gives the last ticket of the journal."""
+    """Calls `tick(place)`; at place 0 the groups beat. `ticket` gives the last ticket of the journal.
+    `delays` counts how late the loop wakes the ticker."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, tick: Callable[[int], None], ticket: Callable[[], int]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, tick: Callable[[int], None], ticket: Callable[[], int], delays: Histogram
+    ) -> None:
         self._loop, self._tick, self._ticket = loop, tick, ticket
+        self._delays, self._wakes_at = delays, 0.0
         self._seen = -1  # the ticket after the last tick
         self._done = 0  # the number of the last tick, from the start of the machine's clock on
 
@@ -40,9 +45,11 @@ class Ticker:
     def _wait(self) -> None:
         before, self._seen = self._seen, self._ticket()
         steps = _BEAT - self._done % _BEAT if self._seen == before else 1
-        self._loop.call_at((self._done + steps) * _TICK_S, self._run)
+        self._wakes_at = (self._done + steps) * _TICK_S
+        self._loop.call_at(self._wakes_at, self._run)
 
     def _run(self) -> None:
+        self._delays.observe(max(0.0, self._loop.time() - self._wakes_at))
         due = self._due()
         self._done += max(0, due - self._done - 1) // _BEAT * _BEAT
         while self._done < due:

@@ -86,7 +86,7 @@ class RealWorld:
         self.rng = random.Random()
         self._loop = loop
         self._threads = ThreadPoolExecutor(max_workers=2, thread_name_prefix="stores")
-        self._helpers = Helpers(nursery, loop)
+        self.helpers = Helpers(nursery, loop)
 
     def clock_ms(self) -> int:
         return time.time_ns() // 1_000_000
@@ -118,8 +118,8 @@ class RealWorld:
         then: Callable[[Any, StoreError | None], None],
     ) -> Callable[[], None]:
         task = Task("" if store is None else str(store.path), work)  # type: ignore[arg-type]
-        return self._helpers.ask(task, work.answer, user, timeout_ms / 1000, then)
+        return self.helpers.ask(task, work.answer, user, timeout_ms / 1000, then)
 
     def close(self) -> None:
-        self._helpers.close()
+        self.helpers.close()
         self._threads.shutdown(wait=False, cancel_futures=True)

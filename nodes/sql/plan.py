@@ -205,6 +205,10 @@ class PlanCache:
         self._size = size
         self._characters = characters
         self._plans: OrderedDict[tuple[str, int], Plan] = OrderedDict()
+        self.misses = 0
+
+    def count(self) -> int:
+        return len(self._plans)
 
     def has(self, sql: str, catalog: Catalog) -> bool:
         return (sql, catalog.version) in self._plans
@@ -215,6 +219,7 @@ class PlanCache:
         found = self._plans.get(key)
         if found is None:
             found = self._plans[key] = plan(sql, catalog)
+            self.misses += 1
             self._characters -= len(sql)
             while len(self._plans) > self._size or self._characters < 0:
                 (text, _), _ = self._plans.popitem(last=False)

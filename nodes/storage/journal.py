@@ -29,11 +29,14 @@ import errno
 import queue
 import re
 import threading
+import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from nodes.errors import PASSING, Corrupt, SyncFailed, Unavailable
+from nodes.metrics.samples import Histogram
 from nodes.storage.files import Files
 from nodes.storage.segments import Segment, encode_batch, encode_header, oldest_needed
 
@@ -76,6 +79,9 @@ class Journal:
     ) -> None:
         self.durable = 0  # the highest ticket that is durable
         self.syncs = 0  # how many batches were synced
+        self.written_bytes = 0
+        self.sync_times = Histogram()  # only metrics read the clock here, so the simulator stays deterministic
+        self._writing_since = 0.0
         self.trouble = ""
         self._directory = directory
         self._on_durable = on_durable
@@ -166,6 +172,19 @@ class Journal:
         """What the file system of the journal still has for us."""
         return self._files.free_bytes(self._directory)
 
+    def segment_sizes(self) -> list[int]:
+        """Returns the size of each segment on the disk, in bytes."""
+        sizes = []
+        for number in range(self._oldest, self._number + 1):
+            with suppress(OSError):  # The writer may just have removed it.
+                sizes.append(self._path(number).stat().st_size)
+        return sizes
+
+    def sync_running_s(self) -> float:
+        """Returns for how long the current batch has been waiting for the disk, or 0."""
+        since = self._writing_since
+        return time.monotonic() - since if since else 0.0
+
     # -- at start
     def _hold(self) -> int:
         try:
@@ -234,6 +253,7 @@ class Journal:
 
     def _can_write(self, records: list[bytes]) -> bool:
         """Write the batch; False if that may succeed later."""
+        self._writing_since = began = time.monotonic()
         try:
             self._write_batch(records)
         except OSError as error:
@@ -241,6 +261,9 @@ class Journal:
                 raise
             self.trouble = f"{error.strerror} ({self._directory})"
             return False
+        finally:
+            self._writing_since = 0.0
+        self.sync_times.observe(time.monotonic() - began)
         self.trouble = ""
         return True
 
@@ -260,6 +283,7 @@ class Journal:
         self._end += len(batch)
         self.syncs += 1
         self._sequence += 1
+        self.written_bytes += len(batch)
 
     def _wants_segment(self, size: int) -> bool:
         """Not for a batch of which a part is written: it would stand there, damaged, before a later segment."""

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from nodes.errors import ErrorInfo
+from nodes.metrics.samples import Sample
 from nodes.requests import (
     Begun,
     Commits,
@@ -137,6 +138,17 @@ class StatusIs(msgspec.Struct, array_like=True, tag=8):
     status: dict[str, Any]
 
 
+class AskMetrics(Asked, array_like=True, tag=50):
+    """Asks for the samples of all nodes that answer. Answered by MetricsAre."""
+
+    number: int
+
+
+class MetricsAre(msgspec.Struct, array_like=True, tag=51):
+    number: int
+    samples: list[Sample]
+
+
 class AskTransactions(Asked, array_like=True, tag=20):
     """Transactions that the nodes remember; the node asks all others. `filter`: one of nodes.requests.FILTERS; `after`
     is the `next` of the page before. Answered by TransactionsAre or Failed."""
@@ -251,9 +263,9 @@ class NodesAre(msgspec.Struct, array_like=True, tag=37):
 
 FromClient = (
     Call | Begin | Within | AskFate | AskStatus | AskTransactions | AskTrace | AskTables | AskShards | TransferLeader
-    | ChangeNodes | KeepNotes | AskCommits
+    | ChangeNodes | KeepNotes | AskCommits | AskMetrics
 )  # fmt: skip
 ToClient = (
     Named | Done | Opened | Ran | Failed | FateIs | StatusIs | TransactionsAre | TraceIs | TablesAre | ShardsAre
-    | LeadershipIs | NodesAre | NotesKept | CommitsAre
+    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre
 )  # fmt: skip

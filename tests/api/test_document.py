@@ -20,7 +20,7 @@ from txstore.api.components import SCHEMAS
 from txstore.api.examples import PROBLEMS
 from txstore.api.openapi import document
 
-OPEN = {"/healthz", "/readyz", "/api/schema/", "/api/docs/"}
+OPEN = {"/healthz", "/readyz", "/metrics", "/api/schema/", "/api/docs/"}
 
 
 @pytest.fixture

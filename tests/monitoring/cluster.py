@@ -52,7 +52,8 @@ def group(
     """One group with a replica on each of `nodes`; the `learners` among them do not vote."""
     lags, stopped = lags or {}, stopped or {}
     replicas = [{"node": each, "lag": lags.get(each, 0), "stopped": stopped.get(each, "")} for each in nodes]
-    return {"group": name, "leader": leader, "learners": list(learners), "replicas": replicas}
+    members = [each for each in nodes if each not in learners]
+    return {"group": name, "leader": leader, "members": members, "learners": list(learners), "replicas": replicas}
 
 
 def status(

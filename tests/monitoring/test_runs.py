@@ -95,9 +95,9 @@ def test_a_check_that_does_not_exist_is_an_error_and_leaves_nothing(told):
 def test_checks_that_begin_together_ask_the_cluster_once(monkeypatch):
     asked = []
     together = threading.Barrier(6)
-    monkeypatch.setattr(collect, "_latest", None)
+    monkeypatch.setattr(collect._status, "_latest", None)
     monkeypatch.setattr(collect, "FRESH_S", 60.0)
-    monkeypatch.setattr(collect, "_ask_status", lambda: asked.append(1) or "seen")
+    monkeypatch.setattr(collect._status, "_make", lambda: asked.append(1) or "seen")
     found = []
 
     def ask() -> None:

@@ -33,7 +33,8 @@ TXN = ids.mint(1 << 20, 2, 1, 1, "c1", b"cluster 1")
 def test_only_an_end_that_nothing_can_change_and_no_home_knows_is_kept(end: Any, kept: list[str]) -> None:
     found: list[tuple[bytes, str]] = []
     surroundings = SimpleNamespace(
-        counts=SimpleNamespace(add=lambda what: None, abort=lambda cause: None),
+        counts=SimpleNamespace(add=lambda what: None, abort=lambda cause: None, finished=lambda *args: None),
+        world=SimpleNamespace(clock_us=lambda: 0),
         trace=SimpleNamespace(end=lambda *args, **kwargs: None),
     )
     gateway: Any = SimpleNamespace(

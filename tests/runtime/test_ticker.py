@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
+from nodes.metrics.samples import Histogram
 from nodes.runtime.ticker import Ticker
 
 TICK_S = TICK_MS / 1000
@@ -43,7 +44,7 @@ class Node:
         self.ticket = 0
         self.is_busy = True
         self.ticks: list[tuple[float, int]] = []
-        Ticker(self.loop, self._tick, lambda: self.ticket).start()
+        Ticker(self.loop, self._tick, lambda: self.ticket, Histogram()).start()
 
     def _tick(self, place: int) -> None:
         self.ticks.append((round(self.loop.now / TICK_S, 3), place))

@@ -42,6 +42,7 @@ def _open(name: str, summary: str, *statuses: int, kind: str = "text/plain") -> 
 OPEN_PATHS = {
     "/healthz": _open("healthz", "Does the web server run?", 200),
     "/readyz": _open("readyz", "Can the store serve? A line for each check.", 200, 503),
+    "/metrics": _open("metrics", "The metrics of the cluster, for Prometheus.", 200),
     "/api/schema/": _open("schema", "This document.", 200, kind="application/json"),
     "/api/docs/": _open("docs", "This document as a page.", 200, kind="text/html"),
 }

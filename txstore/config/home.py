@@ -19,6 +19,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 FORMAT = 1
 NODE_MAX = 255
@@ -163,9 +164,10 @@ class Home:
         if not self.path.is_dir() or any(file not in own for file in self.path.iterdir()):
             raise HomeError(f"{self.path} is not empty and not a txstore home: name another one in TXSTORE_HOME.")
 
-    def create(self, shape: Shape, addresses: dict[int, str]) -> None:
+    def create(self, shape: Shape, addresses: dict[int, str], metrics_port: int = 0) -> None:
         """Make what is missing, and each node's configuration anew: the ports may be others than last time. Nothing is
-        made for a node that was removed, or has no address."""
+        made for a node that was removed, or has no address. n1 serves its metrics on `metrics_port`, n2 on the next
+        port, and so on; with 0 no node does."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path.chmod(0o700)
         if not self.exists():
@@ -178,9 +180,9 @@ class Home:
         self.remember_removed()
         for node in set(self.founding_nodes()) & set(addresses):
             (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
-            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses))
+            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses, metrics_port))
         for node, address in self.joined_addresses().items():
-            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses, address))
+            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses, metrics_port, address))
 
     def refuse_joining(self, node: int) -> None:
         """HomeError if it cannot be a new node of this home's cluster, as far as the home knows."""
@@ -198,7 +200,10 @@ class Home:
         """What a node needs that asks this home's cluster to be let in; HomeError if it cannot be one."""
         self.refuse_joining(node)
         (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
-        write_whole(self.node_config(node), self._node_config_text(node, self.shape(), self._founders(), address))
+        other = self._newest_config()
+        metrics_port = int(other["metrics"].rpartition(":")[2]) - other["node"] + 1 if "metrics" in other else 0
+        text = self._node_config_text(node, self.shape(), self._founders(), metrics_port, address)
+        write_whole(self.node_config(node), text)
 
     def founding_nodes(self) -> list[int]:
         """Numbers of the founders, without those that were removed."""
@@ -239,18 +244,25 @@ class Home:
         folders = [found.relative_to(self.path / "nodes").parts[0] for found in self.path.glob(f"nodes/n*/{file}")]
         return sorted(int(name[1:]) for name in folders if name[1:].isdecimal())
 
-    def _founders(self) -> dict[int, str]:
-        """As each node's configuration names them; that of a removed one is not written anew, and may be old."""
+    def _newest_config(self) -> dict[str, Any]:
+        """Returns the configuration of a current member. That of a removed node is not rewritten, and may be old."""
         newest = min(self._configured(), key=lambda node: (self.was_removed(node), node))
-        nodes: dict[str, str] = tomllib.loads(self.node_config(newest).read_text())["nodes"]
+        return tomllib.loads(self.node_config(newest).read_text())
+
+    def _founders(self) -> dict[int, str]:
+        nodes: dict[str, str] = self._newest_config()["nodes"]
         return {int(number): nodes[number] for number in sorted(nodes, key=int)}
 
-    def _node_config_text(self, node: int, shape: Shape, addresses: dict[int, str], listen: str = "") -> str:
+    def _node_config_text(
+        self, node: int, shape: Shape, addresses: dict[int, str], metrics_port: int, listen: str = ""
+    ) -> str:
+        metrics = f'metrics = "127.0.0.1:{metrics_port + node - 1}"\n' if metrics_port else ""
         others = {other: at for other, at in self.joined_addresses().items() if other != node} if listen else {}
         joined = f"\n[joined]\n{_table(others)}" if others else ""
         return (
             f"node = {node}\n"
             f'listen = "{listen or addresses[node]}"\n'
+            f"{metrics}"
             f"data = {_quoted(self.node_folder(node) / 'data')}\n"
             f"secrets = {_quoted(self.secrets)}\n"
             f"shards = {shape.shards}\n"

@@ -16,20 +16,21 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from http.client import HTTPException
 from typing import TextIO
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from txstore.config import secret_files
-from txstore.config.home import Home, HomeError, Shape, module_search
+from txstore.config.home import NODE_MAX, Home, HomeError, Shape, module_search
 from txstore.machine.steps import Steps
 from txstore.machine.supervisor import Program
 
 ENGINES = ("sqlite",)
 NODES_MAX, SHARDS_MAX, PORT_MAX = 5, 999, 65_535
 FIRST_NODE_PORT = 7101
+METRICS_PORT_OFFSET = 2000
 # Ports of a home whose `up` was killed a moment ago are free at once, but not in the same instant.
 PORT_GRACE_S = 1.0
 BACK_OFF_S_MAX = 30.0
@@ -46,6 +47,7 @@ class Wish:
     web_port: int
     node_port: int
     restart_s: float | None
+    metrics_port: int = FIRST_NODE_PORT + METRICS_PORT_OFFSET
 
     def addresses(self) -> dict[int, str]:
         return {node: f"127.0.0.1:{self.node_port + node - 1}" for node in range(1, self.shape.nodes + 1)}
@@ -65,12 +67,24 @@ def wish_from(environment: Mapping[str, str], home: Home) -> Wish:
         engine=environment.get("TXSTORE_ENGINE") or kept.engine,
     )
     _refuse_shape(shape, kept, home)
-    return Wish(
+    wish = Wish(
         shape=shape,
         web_port=_whole(environment, "TXSTORE_WEB_PORT", 8000, 1, PORT_MAX),
         node_port=_whole(environment, "TXSTORE_NODE_PORT", FIRST_NODE_PORT, 1, PORT_MAX - nodes + 1),
         restart_s=_restart_s(environment.get("TXSTORE_RESTART_S") or "1"),
     )
+    return replace(wish, metrics_port=_metrics_port(environment, wish))
+
+
+def _metrics_port(environment: Mapping[str, str], wish: Wish) -> int:
+    """Returns the metrics port of n1, or 0 for none. A default that does not fit beside the other ports becomes 0."""
+    nodes, highest, usual = wish.shape.nodes, PORT_MAX - NODE_MAX, wish.node_port + METRICS_PORT_OFFSET
+    port = _whole(environment, "TXSTORE_METRICS_PORT", usual if usual <= highest else 0, 0, highest)
+    if not port or (abs(port - wish.node_port) >= nodes and not port <= wish.web_port < port + nodes):
+        return port
+    if environment.get("TXSTORE_METRICS_PORT"):
+        raise HomeError(f"TXSTORE_METRICS_PORT needs {nodes} ports from {port} on, but the cluster uses one of them.")
+    return 0
 
 
 def _whole(environment: Mapping[str, str], name: str, default: int, low: int, high: int) -> int:

@@ -3,7 +3,7 @@
 An unknown token is looked up before the body is read. So strangers use few threads, for a short time each, and cannot
 have the server read large bodies.
 
-`/healthz` and `/readyz` have the same answer for everybody. Whoever asks while the same question of somebody else is
+`/healthz`, `/readyz` and `/metrics` have the same answer for everybody. Whoever asks while the same question is
 being answered gets that answer too, so any number of questions takes one thread.
 
 *Left out*: a body without a Content-Length, or over the limit, is not read. Django refuses it by its headers.
@@ -23,6 +23,7 @@ from django.conf import settings
 
 from nodes.client.work import Cancelled
 from txstore.api.errors import internal
+from txstore.web import metrics
 from txstore.web.answers import Answer, problem
 from txstore.web.callers import Caller, Callers
 from txstore.web.connections import Connection
@@ -33,7 +34,7 @@ from txstore.web.limits import Limits
 from txstore.web.pace import Pace
 from txstore.web.threads import Threads
 
-SAME_FOR_ALL = ("/healthz", "/readyz")
+SAME_FOR_ALL = ("/healthz", "/readyz", "/metrics")
 HEALTH = (*SAME_FOR_ALL, "/api/v1/health")
 # Threads that requests of other kinds cannot take.
 HEALTH_THREADS, PAGE_THREADS, STRANGER_THREADS = 8, 16, 8
@@ -62,10 +63,12 @@ class Front:
         self._visitors, self._strangers = (self._lane(STRANGER_THREADS, may_begin) for _ in range(2))
         self._health = self._lane(HEALTH_THREADS, lambda _: True)
         self._threads = Threads()
+        lanes = (self._users, self._pages, self._visitors, self._strangers, self._health)
+        metrics.gauges["txstore_http_requests_waiting"] = lambda: sum(lane.waiting for lane in lanes)
 
     async def __call__(self, scope: Any, receive: Callable[..., Any], send: Callable[..., Any]) -> None:
         connection: Connection = scope["state"]["connection"]
-        headers = dict(scope["headers"])
+        began, headers = time.monotonic(), dict(scope["headers"])
         caller = self._callers.of(headers, connection.address)
         answer: Answer | None = GO_ON
         if caller.has_token and not caller.is_known and scope["path"] not in SAME_FOR_ALL:
@@ -80,6 +83,7 @@ class Front:
         if answer is None or connection.transport.is_closing():
             connection.forsake(scope)
             return
+        metrics.count_answer(answer.status, time.monotonic() - began)
         connection.answered(len(answer.body), caller.name, caller.is_known)
         await send({"type": "http.response.start", "status": answer.status, "headers": answer.headers})
         await send({"type": "http.response.body", "body": answer.body})

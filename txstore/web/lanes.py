@@ -55,7 +55,7 @@ class Lane(Generic[Job]):
         self._queue = queue
         self._start = start
         self._may_begin = may_begin
-        self._waiting = 0
+        self.waiting = 0
         self._shares: dict[str, _Share[Job]] = {}  # the one served longest ago comes first
 
     def enter(self, job: Job, caller: str) -> None:
@@ -64,7 +64,7 @@ class Lane(Generic[Job]):
         if len(share.waiting) >= self._queue:
             raise Full(self.retry_after(caller))
         share.waiting[job] = None
-        self._waiting += 1
+        self.waiting += 1
         self.go_on()
 
     def leave(self, job: Job, caller: str) -> None:
@@ -77,7 +77,7 @@ class Lane(Generic[Job]):
             self._free += 1
         elif job in share.waiting:
             del share.waiting[job]
-            self._waiting -= 1
+            self.waiting -= 1
         if not share.running and not share.waiting:
             del self._shares[caller]
         self.go_on()
@@ -97,13 +97,13 @@ class Lane(Generic[Job]):
 
     def go_on(self) -> None:
         """Start what may begin; to be called when `may_begin` has changed."""
-        while self._waiting and self._free and (caller := self._next()) is not None:
+        while self.waiting and self._free and (caller := self._next()) is not None:
             share = self._shares.pop(caller)
             self._shares[caller] = share
             job = next(iter(share.waiting))
             del share.waiting[job]
             share.running[job] = time.monotonic()
-            self._waiting -= 1
+            self.waiting -= 1
             self._free -= 1
             self._start(job)
 

@@ -14,6 +14,7 @@ from django.urls import get_resolver
 from monitoring import oversight
 from txstore.databases import registry
 from txstore.machine.supervisor import STOP_S
+from txstore.web import metrics
 from txstore.web.connections import Connection
 from txstore.web.crowd import Crowd
 from txstore.web.front import Front
@@ -38,6 +39,7 @@ def serve(application: Callable[..., Any], address: str, port: int, limits: Limi
     spare_garbage()
     connections = min(limits.connections, max(1, _descriptors() - OTHER_FILES))
     crowd = Crowd(connections, limits.buffer_mb << 20)
+    metrics.gauges["txstore_http_connections"] = partial(len, crowd)
     options: dict[str, Any] = {"loop": "uvloop", "ws": "none", "lifespan": "off", "interface": "asgi3"}
     quiet: dict[str, Any] = {
         "log_config": None,

@@ -44,7 +44,7 @@ class Command(BaseCommand):
             self.stdout.ending = ""
             steps = Steps(self.stdout)
             steps.say(f"Starting txstore on {home.path}")
-            home.create(wish.shape, wish.addresses())
+            home.create(wish.shape, wish.addresses(), wish.metrics_port)
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()

@@ -1,0 +1,64 @@
+"""Measures how long transactions wait for locks at the leader of one shard.
+
+The state machines have no clock, so this module follows the steps that they note for the trace. A wait begins with the
+step WAITS. It ends with the transaction's next step, or with the first tick that finds the transaction not waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nodes.core.host import Machine
+from nodes.core.txn import steps
+from nodes.core.txn.participant import Participant
+from nodes.core.txn.shard import Shard
+from nodes.core.txn.states import LOCKING
+from nodes.metrics.samples import Histogram
+
+
+def participant_of(machine: Machine) -> Participant | None:
+    """Returns the participant of a shard's leader, and None for every other replica."""
+    return machine.leading.participant if isinstance(machine, Shard) and machine.leading is not None else None
+
+
+class LockWaits:
+    """Adds each finished wait to `histogram`, in seconds."""
+
+    def __init__(self, histogram: Histogram, steady_ms: Callable[[], int]) -> None:
+        self.waiters: dict[bytes, int] = {}  # transaction -> when its wait began
+        self._blockers: dict[bytes, int] = {}  # transaction -> when it first made another one wait
+        self._histogram, self._steady_ms = histogram, steady_ms
+
+    def on_step(self, step: str, txn: bytes, detail: object) -> None:
+        if step == steps.WAITS:
+            now_ms = self._steady_ms()
+            self.waiters.setdefault(txn, now_ms)
+            if isinstance(detail, tuple):
+                self._blockers.setdefault(detail[0], now_ms)
+        elif txn in self.waiters:
+            self._end(txn)
+
+    def tick(self, machine: Machine) -> None:
+        if not self.waiters and not self._blockers:
+            return
+        participant = participant_of(machine)
+        for txn in list(self.waiters):
+            active = participant.active.get(txn) if participant is not None else None
+            if active is None or active.state != LOCKING:
+                self._end(txn)
+        for txn in list(self._blockers):
+            if participant is None or not participant.locks.held_by(txn):
+                del self._blockers[txn]
+
+    def longest_blocking(self, participant: Participant) -> tuple[float, int]:
+        """Returns for how many seconds the oldest waiter's blocker has made others wait, and the id of the table.
+
+        The time includes earlier waiters that have given up. The result is (0, 0) if nobody waits."""
+        for txn, since_ms in self.waiters.items():
+            blocker = participant.locks.blocker_of(txn)
+            if blocker is not None:
+                return (self._steady_ms() - self._blockers.get(blocker[0], since_ms)) / 1_000, blocker[1][0]
+        return 0.0, 0
+
+    def _end(self, txn: bytes) -> None:
+        self._histogram.observe((self._steady_ms() - self.waiters.pop(txn)) / 1_000)

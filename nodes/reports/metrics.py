@@ -1,0 +1,127 @@
+"""Collects the samples of one node. nodes/metrics/definitions.py says what each one means.
+
+The parts of a node count in plain numbers while they work. This module reads those numbers when somebody asks.
+"""
+
+from __future__ import annotations
+
+import platform
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+
+from prometheus_client import PROCESS_COLLECTOR
+
+from nodes import compiled
+from nodes.helpers.pool import Helpers
+from nodes.ids import node_name
+from nodes.metrics.samples import Histogram, Sample, sample, with_label
+from nodes.network.transport import Transport
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
+from nodes.reports.lock_waits import participant_of
+from nodes.reports.status import doubts_of
+from nodes.storage.journal import Journal
+
+USUAL_CAUSES = ("wounded", "timed_out")  # Prometheus misses the first events of a series that did not begin at zero.
+
+
+class NodeMetrics:
+    """`boot` counts the starts of the node. Its ticker fills `loop_delays`."""
+
+    def __init__(self, node: int, boot: int, journal: Journal, transport: Transport, helpers: Helpers) -> None:
+        self.loop_delays = Histogram()
+        self._node, self._boot = node, boot
+        self._journal, self._transport, self._helpers = journal, transport, helpers
+        self._started_at = time.monotonic()
+
+    def collect(self, driver: Driver | None) -> list[Sample]:
+        """Returns all samples, each with the label `node`. `driver` is None until the cluster is founded."""
+        found = [sample("txstore_node_ready", int(driver is not None and driver.is_ready))]
+        found += [*self._of_process(), *_of_journal(self._journal)]
+        if driver is not None:
+            found += [*_of_gateway(driver), *_of_locks(driver)]
+            for group in driver.groups.values():
+                found += with_label(_of_replica(group), "group", group.group)
+        return with_label(found, "node", node_name(self._node))
+
+    def _of_process(self) -> Iterator[Sample]:
+        transport, code = self._transport, "compiled" if compiled.is_running() else "interpreted"
+        yield sample("txstore_build_info", 1, code=code, python=platform.python_version())
+        yield sample("txstore_node_starts_total", self._boot)
+        yield sample("txstore_node_uptime_seconds", time.monotonic() - self._started_at)
+        yield sample("txstore_client_connections", transport.clients)
+        yield sample("txstore_network_sent_bytes_total", transport.sent_bytes)
+        yield sample("txstore_network_received_bytes_total", transport.received_bytes)
+        for peer in transport.peers():
+            yield sample("txstore_peer_connected", int(transport.is_connected(peer)), peer=node_name(peer))
+        yield sample("txstore_helpers_busy", self._helpers.count_busy())
+        yield sample("txstore_helper_tasks_waiting", self._helpers.count_waiting())
+        yield from self.loop_delays.samples("txstore_event_loop_delay_seconds")
+        for family in PROCESS_COLLECTOR.collect():
+            for each in family.samples:
+                yield sample(each.name, each.value)
+
+
+def _of_journal(journal: Journal) -> list[Sample]:
+    found = [
+        *journal.sync_times.samples("txstore_journal_sync_duration_seconds"),
+        sample("txstore_journal_sync_running_seconds", journal.sync_running_s()),
+        sample("txstore_journal_written_bytes_total", journal.written_bytes),
+    ]
+    with suppress(OSError):  # A failing disk must not end the node because somebody asked for metrics.
+        found.append(sample("txstore_disk_free_bytes", journal.free_bytes()))
+    sizes = journal.segment_sizes()
+    return [*found, sample("txstore_journal_segments", len(sizes)), sample("txstore_journal_bytes", sum(sizes))]
+
+
+def _of_gateway(driver: Driver) -> Iterator[Sample]:
+    counts, gateway = driver.counts, driver.gateway
+    for kind, outcomes in counts.outcomes.items():
+        yield from with_label(counts.durations[kind].samples("txstore_transaction_duration_seconds"), "kind", kind)
+        for outcome, count in outcomes.items():
+            yield sample("txstore_transactions_total", count, kind=kind, outcome=outcome)
+    for cause in sorted({*USUAL_CAUSES, *counts.causes}):
+        yield sample("txstore_aborts_total", counts.causes[cause], cause=cause)
+    yield sample("txstore_transactions_open", len(gateway.reads.running), kind="read")
+    yield sample("txstore_transactions_open", len(gateway.attempts), kind="write")
+    yield sample("txstore_transactions_open", len(gateway.interactive.open), kind="interactive")
+    yield sample("txstore_sql_plans_total", gateway.statements.plans.misses)
+    yield sample("txstore_sql_plans_cached", gateway.statements.plans.count())
+    yield sample("txstore_disk_refuses_writes", int(bool(driver.disk.trouble)))
+
+
+def _of_locks(driver: Driver) -> Iterator[Sample]:
+    held, waiters, longest = 0, 0, [(0.0, 0)]
+    for group in driver.groups.values():
+        participant = participant_of(group.machine)
+        if participant is not None:
+            held += participant.locks.count_locked()
+            waiters += len(group.lock_waits.waiters)
+            longest.append(group.lock_waits.longest_blocking(participant))
+    seconds, table_id = max(longest)
+    table = driver.catalog.table_of(table_id) if seconds else None
+    yield sample("txstore_lock_blocking_seconds", seconds, table="" if table is None else table.name)
+    yield sample("txstore_locks_held", held)
+    yield sample("txstore_lock_waiters", waiters)
+    yield from driver.counts.lock_waits.samples("txstore_lock_wait_seconds")
+    doubts = doubts_of(driver)
+    yield sample("txstore_in_doubt_transactions", doubts["count"])
+    yield sample("txstore_in_doubt_oldest_seconds", doubts["oldest_ms"] / 1_000)
+
+
+def _of_replica(group: Group) -> list[Sample]:
+    log, path = group.log, group.store.path
+    found = [
+        sample("txstore_replica_is_leader", int(group.served_epoch != 0)),
+        sample("txstore_replica_is_stopped", int(bool(group.why_stopped))),
+        sample("txstore_replica_epoch", log.epoch),
+        sample("txstore_replica_elections_won_total", group.elections_won),
+        sample("txstore_replica_stores_received_total", group.transfer.installed),
+        sample("txstore_log_applied_slot", group.applied_slot),
+        sample("txstore_log_entries", log.last_slot - log.first_slot + 1),
+    ]
+    if path is not None:
+        with suppress(OSError):
+            found.append(sample("txstore_store_bytes", path.stat().st_size))
+    return found
