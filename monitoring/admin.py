@@ -16,13 +16,14 @@ from unfold.decorators import display
 from unfold.views import ChangeList
 from unfold.widgets import UnfoldAdminSelectWidget, UnfoldAdminTextInputWidget
 
-from monitoring import dashboard, health
-from monitoring.diagnosis import Verdict
+from monitoring import dashboard
+from monitoring.checks import health
+from monitoring.checks.diagnosis import Verdict
+from monitoring.checks.health import RUN_CHECK, SELFCHECK
+from monitoring.checks.rules import TITLES, check_named
 from monitoring.guarded_admin import GuardedAdmin
-from monitoring.health import RUN_CHECK, SELFCHECK
 from monitoring.invariants.admin import InvariantAdmin as InvariantAdmin
 from monitoring.models import STATE_CHOICES, CheckResult, Flip, SelfCheck, Standing
-from monitoring.rules import TITLES, check_named
 from monitoring.selfcheck.run import WORKLOADS, Wishes
 
 COLOURS = {"ok": "success", "unknown": "info", "warn": "warning", "fail": "danger"}

@@ -14,11 +14,12 @@ from urllib.parse import urlencode
 
 from django.utils import timezone
 
-from monitoring import charts, collect, health
-from monitoring.diagnosis import Verdict
+from monitoring import charts
+from monitoring.checks import collect, health
+from monitoring.checks.diagnosis import Verdict
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN
 from monitoring.redaction import without_contents
 from monitoring.transactions import listed, told
-from monitoring.verdicts import FAIL, OK, UNKNOWN, WARN
 from nodes.errors import BadRequest, NotFound, StoreError
 from nodes.ids import node_name
 from nodes.requests import FILTERS, NEWEST

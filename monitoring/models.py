@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from django.db import models
 
-from monitoring import verdicts
+from monitoring.checks import verdicts
 from monitoring.invariants.models import Invariant as Invariant
 
 STATE_CHOICES = [(state, state) for state in verdicts.STATES]

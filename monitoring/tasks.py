@@ -15,8 +15,9 @@ from django.conf import settings
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from monitoring import notify, record, runs, signs
-from monitoring.health import RUN_CHECK, SELFCHECK
+from monitoring.alerts import notify
+from monitoring.checks import record, runs, signs
+from monitoring.checks.health import RUN_CHECK, SELFCHECK
 from monitoring.invariants import checking
 from monitoring.metrics import recent, scrape
 from monitoring.models import Flip

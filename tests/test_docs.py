@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from monitoring.rules import CHECKS, TITLES
+from monitoring.checks.rules import CHECKS, TITLES
 from monitoring.selfcheck.checker.anomalies import MEANINGS
 from monitoring.selfcheck.run import WORKLOADS
 from nodes import errors

@@ -69,7 +69,7 @@ def test_a_long_file_and_a_long_function_are_found():
         ("nodes.core.quorum", "from asyncio import Queue"),
         ("txstore.api.views", "import asyncio"),
         ("txstore.api.views", "from nodes.runtime.node import Node"),
-        ("monitoring.rules", "from txstore.config.home import Home"),
+        ("monitoring.checks.rules", "from txstore.config.home import Home"),
         ("monitoring.selfcheck.checker.lists", "from nodes.errors import HAPPENED"),
         ("monitoring.selfcheck.checker.lists", "from django.conf import settings"),
         ("nodes.runtime.node", "import pickle"),

@@ -11,12 +11,12 @@ from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 from unfold.decorators import display
 
-from monitoring import collect
+from monitoring.checks import collect
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN
 from monitoring.guarded_admin import GuardedAdmin
 from monitoring.invariants import expectation, status
 from monitoring.invariants.models import Invariant, Violation
 from monitoring.invariants.snapshots import QUERY_FAULTS, Snapshots
-from monitoring.verdicts import FAIL, OK, UNKNOWN, WARN
 from nodes import ids
 from nodes.errors import StoreError
 

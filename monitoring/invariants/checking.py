@@ -15,7 +15,7 @@ from typing import Any
 from django.db import transaction
 from django.utils import timezone
 
-from monitoring import collect
+from monitoring.checks import collect
 from monitoring.invariants.models import Invariant, Violation
 from monitoring.invariants.search import Found, search
 from monitoring.invariants.snapshots import Reading, Snapshots

@@ -5,8 +5,8 @@ from __future__ import annotations
 from django.db.models import Exists, OuterRef, QuerySet
 from django.utils import timezone
 
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample
 from monitoring.invariants.models import Invariant, Violation
-from monitoring.verdicts import FAIL, OK, UNKNOWN, WARN, Sample
 
 LATE_S = 60
 

@@ -10,10 +10,10 @@ from typing import Any
 from django.db import DatabaseError, InterfaceError
 from django.utils import timezone
 
-from monitoring import collect, health
+from monitoring.checks import collect, health
+from monitoring.checks.rules import CLUSTER, Sight
+from monitoring.checks.verdicts import SEVERITY
 from monitoring.models import SignOfLife
-from monitoring.rules import CLUSTER, Sight
-from monitoring.verdicts import SEVERITY
 from nodes.ids import node_name
 from nodes.metrics.samples import Sample, sample
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, worst
 from monitoring.selfcheck.bank import Bank
 from monitoring.selfcheck.checker import check
 from monitoring.selfcheck.checker.anomalies import Anomaly
@@ -29,7 +30,6 @@ from monitoring.selfcheck.workloads import (
     Workload,
     WriteSkew,
 )
-from monitoring.verdicts import FAIL, OK, UNKNOWN, worst
 from nodes.client import Cluster
 from nodes.errors import StoreError
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from monitoring.rules import Known
+from monitoring.checks.rules import Known
+from monitoring.checks.verdicts import FAIL, OK, WARN, Sample
 from monitoring.selfcheck.run import Finding
-from monitoring.verdicts import FAIL, OK, WARN, Sample
 
 PATIENCE = 1  # each verdict counts
 

@@ -15,12 +15,12 @@ from datetime import datetime, timedelta
 from django.db import transaction
 from django.utils import timezone
 
-from monitoring import record
+from monitoring.checks import record
+from monitoring.checks.rules import SELF_CHECK
+from monitoring.checks.verdicts import FAIL, UNKNOWN
 from monitoring.models import Flip, SelfCheck
-from monitoring.rules import SELF_CHECK
 from monitoring.selfcheck import standing
 from monitoring.selfcheck.run import WORKLOADS, Finding, Tell, Wishes, run, say_nothing
-from monitoring.verdicts import FAIL, UNKNOWN
 from nodes.client import Cluster
 from nodes.errors import StoreError
 

@@ -82,7 +82,7 @@ def group(name: str, leader: int | None, epoch: int, **replicas: dict[str, Any])
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    from monitoring import collect
+    from monitoring.checks import collect
     from tests.monitoring.cluster import forget
 
     fake = FakeCluster()

@@ -9,10 +9,10 @@ from django.urls import path
 from django.utils import timezone
 from drf_spectacular.generators import SchemaGenerator
 
+from monitoring.checks.record import Run, record
+from monitoring.checks.rules import TITLES
+from monitoring.checks.verdicts import Sample
 from monitoring.models import Flip
-from monitoring.record import Run, record
-from monitoring.rules import TITLES
-from monitoring.verdicts import Sample
 from txstore.api import health
 
 START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)

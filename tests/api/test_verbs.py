@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
-from monitoring import health
-from monitoring.rules import TITLES
+from monitoring.checks import health
+from monitoring.checks.rules import TITLES
 from nodes.errors import NotFound, Unavailable
 from nodes.requests import Column, Fate, Reply, Request, Result, Statement
 from tests.api.conftest import KEY, TXN, FakeCluster, status

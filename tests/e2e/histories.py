@@ -21,8 +21,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from monitoring.checks.verdicts import OK
 from monitoring.selfcheck.run import Finding, Wishes, run
-from monitoring.verdicts import OK
 from tests.e2e.clocks import library
 from tests.e2e.cluster import HOST, LocalCluster, free_ports
 from tests.e2e.proxy import FAIR, Proxies, Weather

@@ -353,8 +353,8 @@ def test_a_changed_registration_counts_at_once(site: Site, alice: Door) -> None:
 # -- what the health check says
 
 ASK_CONDITIONS = """
-from monitoring.collect import databases
-from monitoring.rules import Databases
+from monitoring.checks.collect import databases
+from monitoring.checks.rules import Databases
 for each in Databases().judge(databases(), {}):
     print(each.subject, each.state, each.words, sep="|")
 """

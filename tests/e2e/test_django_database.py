@@ -14,7 +14,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from monitoring.rules import CHECKS, WATCH
+from monitoring.checks.rules import CHECKS, WATCH
 from tests.e2e.admin import AdminDoor
 from tests.e2e.cluster import ROOT
 from tests.e2e.redis import redis_server
@@ -32,9 +32,9 @@ django.setup()
 from django.contrib.sessions.backends.db import SessionStore
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
-from monitoring.record import Run, record, thin
-from monitoring.rules import CHECKS
-from monitoring.verdicts import STATES, Sample
+from monitoring.checks.record import Run, record, thin
+from monitoring.checks.rules import CHECKS
+from monitoring.checks.verdicts import STATES, Sample
 
 for turn in range(int(sys.argv[1])):
     for check in CHECKS:

@@ -10,7 +10,7 @@ import pytest
 from django.contrib.auth.models import Group, User
 from django.test import Client
 
-from monitoring import collect, health, runs
+from monitoring.checks import collect, health, runs
 from monitoring.invariants import checking, status
 from monitoring.invariants.models import Invariant, Violation
 from nodes.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable

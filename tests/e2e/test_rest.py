@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from monitoring.rules import TITLES
+from monitoring.checks.rules import TITLES
 from nodes import ids
 from tests.e2e.cluster import LocalCluster
 from tests.e2e.rest import PATH, Answer, Door, check_problem, transfer

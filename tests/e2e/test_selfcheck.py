@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 from playwright.sync_api import Browser, expect
 
+from monitoring.checks.verdicts import FAIL
 from monitoring.selfcheck.run import Finding, Wishes, run
-from monitoring.verdicts import FAIL
 from tests.e2e.browser import Window
 from tests.e2e.cluster import ROOT, LocalCluster, served
 from tests.e2e.web import RestClient, WebServer

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from monitoring import collect, health
-from monitoring.ages import Ages
+from monitoring.checks import collect, health
+from monitoring.checks.ages import Ages
 
 GIB = 1 << 30
 CLOCK_MS = 1_700_000_000_000

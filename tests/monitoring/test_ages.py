@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from monitoring.ages import Ages
+from monitoring.checks.ages import Ages
 
 HOUR_S = 3_600.0
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from monitoring import canary
-from monitoring.canary import FILL, LOOK, MAKE, MOVE, ROWS, SUM, Canary
+from monitoring.checks import canary
+from monitoring.checks.canary import FILL, LOOK, MAKE, MOVE, ROWS, SUM, Canary
 from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError, Unavailable
 from nodes.requests import COMMITTED, Fate, Reply, Request, Result
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from monitoring.databases import Condition, Prepared
-from monitoring.rules import Databases
-from monitoring.verdicts import FAIL, OK, WARN, Sample
+from monitoring.checks.databases import Condition, Prepared
+from monitoring.checks.rules import Databases
+from monitoring.checks.verdicts import FAIL, OK, WARN, Sample
 
 
 def judged(*conditions: Condition) -> list[Sample]:

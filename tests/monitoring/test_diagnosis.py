@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from monitoring.diagnosis import Recorded, Seen, Verdict, diagnose
-from monitoring.rules import CLUSTER, SILENT_S, TITLES, WATCH, at_work
-from monitoring.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing
+from monitoring.checks.diagnosis import Recorded, Seen, Verdict, diagnose
+from monitoring.checks.rules import CLUSTER, SILENT_S, TITLES, WATCH, at_work
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR_S = 3_600.0

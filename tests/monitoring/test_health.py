@@ -10,13 +10,13 @@ import pytest
 from django.utils import timezone
 from django_celery_beat.models import CrontabSchedule, IntervalSchedule, PeriodicTask, SolarSchedule
 
-from monitoring import health as health_module
-from monitoring.ages import Ages
-from monitoring.health import SELFCHECK, health, schedules, stale_at
+from monitoring.checks import health as health_module
+from monitoring.checks.ages import Ages
+from monitoring.checks.health import SELFCHECK, health, schedules, stale_at
+from monitoring.checks.record import Run, record
+from monitoring.checks.rules import CHECKS
+from monitoring.checks.verdicts import OK, Sample
 from monitoring.models import SignOfLife
-from monitoring.record import Run, record
-from monitoring.rules import CHECKS
-from monitoring.verdicts import OK, Sample
 from tests.monitoring.cluster import forget, node, status
 
 NOW = datetime(2026, 3, 1, tzinfo=UTC)

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
+from monitoring.checks.record import Run, record
+from monitoring.checks.verdicts import OK, Sample
 from monitoring.models import Standing
-from monitoring.record import Run, record
-from monitoring.verdicts import OK, Sample
 
 STANDINGS = "/admin/monitoring/standing/"
 LISTS = [

@@ -14,9 +14,10 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from monitoring import notify, tasks
+from monitoring import tasks
+from monitoring.alerts import notify
+from monitoring.checks.rules import ADVICE
 from monitoring.models import Flip
-from monitoring.rules import ADVICE
 from tests.receiver import Receiver, receiving
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from monitoring import oversight
+from monitoring.alerts.notify import NotTold
+from monitoring.checks import oversight
+from monitoring.checks.record import standings
+from monitoring.checks.rules import SILENT_S, WATCH
 from monitoring.models import CheckResult, Flip, SignOfLife, Standing
-from monitoring.notify import NotTold
-from monitoring.record import standings
-from monitoring.rules import SILENT_S, WATCH
 from tests.monitoring.cluster import forget
 from tests.receiver import Receiver, receiving
 

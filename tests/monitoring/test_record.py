@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from monitoring.checks.record import Run, last_id, record, standings, superfluous, thin
+from monitoring.checks.verdicts import FAIL, OK, SEVERITY, STATES, UNKNOWN, WARN, Sample
 from monitoring.models import CheckResult, Flip, Standing
-from monitoring.record import Run, last_id, record, standings, superfluous, thin
-from monitoring.verdicts import FAIL, OK, SEVERITY, STATES, UNKNOWN, WARN, Sample
 
 NOW = datetime(2026, 3, 1, 12, 34, 56, tzinfo=UTC)
 SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from monitoring.rules import CHECKS, MIB, Check, Sight, Trial, check_named
-from monitoring.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing
+from monitoring.checks.rules import CHECKS, MIB, Check, Sight, Trial, check_named
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing
 from tests.monitoring.cluster import group, node, status
 
 BLIND = Sight(None, "no node answers")

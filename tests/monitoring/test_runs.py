@@ -7,10 +7,10 @@ import threading
 
 import pytest
 
-from monitoring import collect
+from monitoring.checks import collect
+from monitoring.checks.record import standings
+from monitoring.checks.runs import run_check
 from monitoring.models import CheckResult, Flip
-from monitoring.record import standings
-from monitoring.runs import run_check
 from nodes.errors import Conflict, ConflictInfo, Unavailable
 from tests.monitoring.cluster import node, status
 

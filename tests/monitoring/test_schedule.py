@@ -10,9 +10,9 @@ from django.urls import reverse
 from django_celery_beat.models import IntervalSchedule, PeriodicTask, PeriodicTasks
 
 from monitoring.admin import PeriodicTaskForm
-from monitoring.health import RUN_CHECK
+from monitoring.checks.health import RUN_CHECK
+from monitoring.checks.rules import CHECKS
 from monitoring.models import CheckResult, Flip, Standing
-from monitoring.rules import CHECKS
 
 pytestmark = pytest.mark.django_db
 

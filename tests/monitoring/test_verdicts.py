@@ -8,7 +8,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from monitoring.verdicts import FAIL, OK, SEVERITY, STATES, UNKNOWN, WARN, Change, Sample, Standing, judge, step, worst
+from monitoring.checks.verdicts import (
+    FAIL,
+    OK,
+    SEVERITY,
+    STATES,
+    UNKNOWN,
+    WARN,
+    Change,
+    Sample,
+    Standing,
+    judge,
+    step,
+    worst,
+)
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 states = st.sampled_from(STATES)

@@ -10,9 +10,9 @@ from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from monitoring.health import flips, health
-from monitoring.rules import TITLES
-from monitoring.verdicts import STATES
+from monitoring.checks.health import flips, health
+from monitoring.checks.rules import TITLES
+from monitoring.checks.verdicts import STATES
 from nodes.errors import BadRequest
 from txstore.api.shapes import TEXT
 from txstore.api.store_view import StoreView

@@ -10,8 +10,8 @@ from rest_framework.exceptions import PermissionDenied
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from monitoring.health import verdict
-from monitoring.verdicts import FAIL
+from monitoring.checks.health import verdict
+from monitoring.checks.verdicts import FAIL
 from nodes.errors import BadRequest, ErrorInfo, Forbidden
 from txstore import store
 from txstore.api import errors, examples, traces

@@ -11,9 +11,9 @@ from typing import Any
 from django.core import checks
 from django.db import Error, connections
 
-from monitoring.databases import Condition, Prepared
-from monitoring.rules import Databases
-from monitoring.verdicts import OK
+from monitoring.checks.databases import Condition, Prepared
+from monitoring.checks.rules import Databases
+from monitoring.checks.verdicts import OK
 
 SAYS = """SELECT current_setting('max_prepared_transactions')::int, gid, owner::text,
         extract(epoch FROM clock_timestamp() - prepared)::float8, age(transaction)

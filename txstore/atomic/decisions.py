@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import NamedTuple
 from uuid import uuid4
 
-from monitoring.databases import OWN
+from monitoring.checks.databases import OWN
 from nodes.client import Cluster
 from nodes.errors import NotFound, Unavailable
 from txstore.atomic.databases import name_of

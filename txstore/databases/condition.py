@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from django.db import Error, connections
 
-from monitoring.databases import Condition
+from monitoring.checks.databases import Condition
 from txstore.atomic.checks import condition
 from txstore.databases.registry import alias_of, refresh
 

@@ -11,7 +11,7 @@ from typing import Any, cast
 import uvicorn
 from django.urls import get_resolver
 
-from monitoring import oversight
+from monitoring.checks import oversight
 from txstore.databases import registry
 from txstore.machine.supervisor import STOP_S
 from txstore.web import metrics

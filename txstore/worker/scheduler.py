@@ -12,7 +12,7 @@ from typing import Any
 
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 
-from monitoring import signs
+from monitoring.checks import signs
 from txstore.machine.database import wait_until_migrated
 
 SET_S = 1.0  # by so much the wall clock runs away from the steady one only if somebody sets it

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN
 from monitoring.selfcheck.bank import wrong_balances
 from monitoring.selfcheck.run import WORKLOADS, Finding, Wishes, run, worst_of
 from monitoring.selfcheck.scratch import KEPT_S, Scratch, Supply
-from monitoring.verdicts import FAIL, OK, UNKNOWN
 from nodes.errors import BadRequest, Unavailable
 from nodes.requests import Table
 from tests.monitoring.selfcheck import broken_store

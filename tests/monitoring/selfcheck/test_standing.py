@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from monitoring import tasks
-from monitoring.health import flips
+from monitoring.checks.health import flips
+from monitoring.checks.record import standings
+from monitoring.checks.rules import SELF_CHECK
 from monitoring.models import CheckResult, SelfCheck
-from monitoring.record import standings
-from monitoring.rules import SELF_CHECK
 from monitoring.selfcheck import verdict
 from monitoring.selfcheck.run import WORKLOADS, Finding
 from nodes.errors import Unavailable
@@ -45,7 +45,7 @@ def nightly(monkeypatch: pytest.MonkeyPatch) -> Any:
             return [each for each in found if isinstance(each, Finding)]
 
         monkeypatch.setattr(verdict, "run", run)
-        monkeypatch.setattr("monitoring.collect.cluster", lambda: None)
+        monkeypatch.setattr("monitoring.checks.collect.cluster", lambda: None)
         wanted = {"workloads": [each.workload for each in found if isinstance(each, Finding)] or ["bank"], **wishes}
         tasks.selfcheck.apply(kwargs=wanted, task_id=f"night {next(numbers)}").get()
 

@@ -15,7 +15,7 @@ from django_celery_beat.models import PeriodicTask
 
 from monitoring import tasks
 from monitoring.admin import PeriodicTaskForm, SelfCheckAdmin
-from monitoring.health import SELFCHECK
+from monitoring.checks.health import SELFCHECK
 from monitoring.models import SelfCheck
 from monitoring.selfcheck import verdict
 from monitoring.selfcheck.run import WORKLOADS, Wishes
@@ -89,7 +89,7 @@ def test_a_verdict_with_an_anomaly_is_never_deleted() -> None:
 
 
 def test_the_task_runs_what_its_row_says_and_keeps_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("monitoring.collect.cluster", store(broken_store.SOUND))
+    monkeypatch.setattr("monitoring.checks.collect.cluster", store(broken_store.SOUND))
     tasks.selfcheck.apply(kwargs={"seconds": 1.0, "clients": 1, "workloads": ["write-skew"]}, task_id="task 7")
     row = SelfCheck.objects.get()
     assert (row.run, row.workload, row.state) == ("task 7", "write-skew", "ok")

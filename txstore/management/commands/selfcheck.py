@@ -11,10 +11,10 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
+from monitoring.checks.verdicts import FAIL, OK
 from monitoring.selfcheck.run import WORKLOADS, Finding, Wishes, worst_of
 from monitoring.selfcheck.verdict import Kept, run_and_keep
 from monitoring.tasks import tell_by_worker
-from monitoring.verdicts import FAIL, OK
 from nodes.errors import StoreError
 from txstore import store
 from txstore.celery import app

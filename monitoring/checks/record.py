@@ -14,10 +14,10 @@ from datetime import datetime, timedelta
 
 from django.db import transaction
 
-from monitoring import verdicts
+from monitoring.checks import verdicts
+from monitoring.checks.rules import SELF_CHECK
+from monitoring.checks.verdicts import FAIL, OK, SEVERITY, Change, Sample
 from monitoring.models import CheckResult, Flip, Standing
-from monitoring.rules import SELF_CHECK
-from monitoring.verdicts import FAIL, OK, SEVERITY, Change, Sample
 
 ALL_RESULTS_KEPT = timedelta(days=1)
 HOURLY_RESULTS_KEPT = timedelta(days=30)

@@ -23,12 +23,12 @@ from typing import Any
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
-from monitoring import collect, record
-from monitoring.ages import Ages
-from monitoring.diagnosis import Finding, Recorded, Seen, Verdict, diagnose
+from monitoring.checks import collect, record
+from monitoring.checks.ages import Ages
+from monitoring.checks.diagnosis import Finding, Recorded, Seen, Verdict, diagnose
+from monitoring.checks.rules import CHECKS, CLUSTER, PROGRAMS, SELF_CHECK, TITLES, WATCH, Known, Sight, at_work
+from monitoring.checks.verdicts import FAIL, OK, SEVERITY, Sample
 from monitoring.models import CheckResult, Flip, SignOfLife
-from monitoring.rules import CHECKS, CLUSTER, PROGRAMS, SELF_CHECK, TITLES, WATCH, Known, Sight, at_work
-from monitoring.verdicts import FAIL, OK, SEVERITY, Sample
 
 RUN_CHECK, SELFCHECK = "monitoring.run_check", "monitoring.selfcheck"
 STALE_RUNS, STALE_MIN = 4, timedelta(seconds=30)

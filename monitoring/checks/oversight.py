@@ -15,10 +15,11 @@ from datetime import timedelta
 from django.db import DatabaseError, InterfaceError, close_old_connections
 from django.utils import timezone
 
-from monitoring import health, notify, record
+from monitoring.alerts import notify
+from monitoring.checks import health, record
+from monitoring.checks.rules import WATCH
+from monitoring.checks.verdicts import Sample
 from monitoring.models import Flip
-from monitoring.rules import WATCH
-from monitoring.verdicts import Sample
 
 EVERY_S = 2.0
 TOLD_WITHIN = timedelta(days=1)

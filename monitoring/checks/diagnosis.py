@@ -17,8 +17,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from monitoring.rules import ADVICE, CHECKS, CLUSTER, LATE, SELF_CHECK, SILENT_S, TITLES, WATCH
-from monitoring.verdicts import FAIL, OK, SEVERITY, UNKNOWN, Sample, Standing, worst
+from monitoring.checks.rules import ADVICE, CHECKS, CLUSTER, LATE, SELF_CHECK, SILENT_S, TITLES, WATCH
+from monitoring.checks.verdicts import FAIL, OK, SEVERITY, UNKNOWN, Sample, Standing, worst
 
 LEADER = "group_leader"  # without one the store does not serve, whether its check is on or not
 HEADLINES = {

@@ -15,8 +15,8 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from monitoring.rules import Trial
-from monitoring.verdicts import FAIL, OK
+from monitoring.checks.rules import Trial
+from monitoring.checks.verdicts import FAIL, OK
 from nodes.client import Cluster
 from nodes.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
 from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement

@@ -14,12 +14,12 @@ from typing import Any
 from django.conf import settings
 from django.utils.module_loading import import_string
 
-from monitoring.canary import Canary
-from monitoring.databases import Condition
+from monitoring.checks.canary import Canary
+from monitoring.checks.databases import Condition
+from monitoring.checks.rules import Sight, Trial
+from monitoring.checks.verdicts import FAIL
 from monitoring.invariants.status import samples as invariants
 from monitoring.metrics.shared import Shared
-from monitoring.rules import Sight, Trial
-from monitoring.verdicts import FAIL
 from nodes.client import Cluster
 from nodes.errors import StoreError
 from nodes.metrics.samples import Sample

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from monitoring.verdicts import FAIL, WARN
+from monitoring.checks.verdicts import FAIL, WARN
 
 OWN = "txstore:"  # the names of txstore's prepared transactions begin so
 

@@ -16,8 +16,8 @@ from dataclasses import dataclass, fields
 from statistics import median_low
 from typing import Any, ClassVar
 
-from monitoring.databases import Condition, faults
-from monitoring.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing, worst
+from monitoring.checks.databases import Condition, faults
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing, worst
 from nodes.ids import node_name
 
 CLUSTER = "cluster"

@@ -21,9 +21,9 @@ import msgspec
 from django.conf import settings
 from django.utils import timezone
 
+from monitoring.checks.rules import ADVICE
+from monitoring.checks.verdicts import FAIL, WARN
 from monitoring.models import Flip
-from monitoring.rules import ADVICE
-from monitoring.verdicts import FAIL, WARN
 
 PATIENCE_S = 5.0
 

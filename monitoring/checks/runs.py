@@ -10,13 +10,13 @@ from typing import Any
 
 from django.utils import timezone
 
-from monitoring import collect, record
-from monitoring.collect import SOURCES
+from monitoring.checks import collect, record
+from monitoring.checks.collect import SOURCES
+from monitoring.checks.rules import CHECKS, Known, check_named, unjudged
+from monitoring.checks.verdicts import UNKNOWN, Sample
 from monitoring.models import Flip
-from monitoring.rules import CHECKS, Known, check_named, unjudged
 from monitoring.selfcheck import verdict
 from monitoring.selfcheck.run import Wishes
-from monitoring.verdicts import UNKNOWN, Sample
 
 logger = logging.getLogger(__name__)
 
