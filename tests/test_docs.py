@@ -95,7 +95,7 @@ def test_each_python_file_that_is_named_is_there() -> None:
 def test_the_bounds_that_the_pages_name_are_those_of_the_code() -> None:
     from django.conf import settings
 
-    from txstore.api import tokens
+    from txstore.api.endpoints import tokens
 
     bounds = {
         ("errors.md", r"the body \(([\d,]+) MiB\)"): settings.MAX_BODY_BYTES >> 20,

@@ -11,7 +11,8 @@ from django.test import override_settings
 
 from nodes.errors import BadRequest
 from tests.api.conftest import FakeCluster
-from txstore.api.serializers import read_databases, read_request
+from txstore.api.endpoints.transactions import OneShot
+from txstore.api.validation import read_body
 from txstore.databases import commands, registry
 from txstore.databases.models import Database
 from txstore.databases.passwords import Unreadable, decrypted, encrypted
@@ -24,7 +25,7 @@ FORM = {"name": "billing", "host": "db.example", "port": 5432, "database": "bill
 
 def test_each_statement_says_who_runs_it() -> None:
     data = {"statements": [BILLING, {"sql": "SELECT 1"}]}
-    assert read_databases(data, read_request(data)) == ["billing", ""]
+    assert read_body(data, OneShot).databases() == ["billing", ""]
 
 
 @pytest.mark.parametrize(

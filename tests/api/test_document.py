@@ -16,10 +16,10 @@ from tests.api.conftest import FakeCluster
 from tests.tidy import ROOT
 from txstore import urls
 from txstore.api import errors
-from txstore.api.components import SCHEMAS
 from txstore.api.examples import PROBLEMS
 from txstore.api.openapi import document
 
+SCHEMAS = document()["components"]["schemas"]
 OPEN = {"/healthz", "/readyz", "/metrics", "/api/schema/", "/api/docs/"}
 
 

@@ -13,7 +13,7 @@ from monitoring.checks.record import Run, record
 from monitoring.checks.rules import TITLES
 from monitoring.checks.verdicts import Sample
 from monitoring.models import Flip
-from txstore.api import health
+from txstore.api.endpoints import health
 
 START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 PATH = "/api/v1/health"
@@ -119,7 +119,7 @@ def test_health_takes_no_parameters(api):
 
 
 def test_its_answers_are_described_for_openapi():
-    views = {PATH: health.Health, f"{PATH}/flips": health.HealthFlips}
+    views = {PATH: health.HealthView, f"{PATH}/flips": health.FlipsView}
     patterns = [path(address[1:], view.as_view()) for address, view in views.items()]
     paths = SchemaGenerator(patterns=patterns).get_schema(public=True)["paths"]
     assert paths[PATH]["get"]["operationId"] == "health"

@@ -14,7 +14,7 @@ from nodes.errors import BadRequest, Conflict, OutcomeUnknown, TransactionAborte
 from nodes.requests import Column, Result, Statement
 from tests.api.conftest import KEY, TXN, FakeCluster
 from tests.api.test_errors import check_problem
-from txstore.api.components import SCHEMAS
+from txstore.api.openapi import document
 
 PATH = "/api/v1/transactions"
 OPEN = f"{PATH}/{TXN}"
@@ -35,7 +35,7 @@ def post(api: Any, path: str, body: Any = None, **headers: Any) -> Any:
 
 
 def fits(name: str, body: Any) -> Any:
-    shape = {"$ref": f"#/components/schemas/{name}", "components": {"schemas": SCHEMAS}}
+    shape = {"$ref": f"#/components/schemas/{name}", "components": document()["components"]}
     Draft202012Validator(shape).validate(body)
     return body
 

@@ -12,7 +12,7 @@ from django.utils import timezone
 from knox.models import AuthToken
 
 from tests.api.test_errors import check_problem
-from txstore.api import tokens
+from txstore.api.endpoints import tokens
 
 PATH = "/api/v1/tokens"
 

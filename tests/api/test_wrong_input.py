@@ -64,6 +64,10 @@ WRONG_FORM: dict[str, Any] = {
     "another mode": {**ONE, "mode": "batch"},
     "mode a list": {**ONE, "mode": ["interactive"]},
     "mode null": {**ONE, "mode": None},
+    "half a surrogate in a field's name": {**ONE, "\ud800": 1},
+    "half a surrogate in as_of": {**ONE, "as_of": "\ud800"},
+    "session_token with a newline": {**ONE, "session_token": "5\n"},
+    "timeout beyond 64 bits": {**ONE, "timeout_ms": 2**70},
     "as_of a number": {**ONE, "as_of": 5},
     "as_of empty": {**ONE, "as_of": ""},
     "as_of null": {**ONE, "as_of": None},
@@ -95,6 +99,8 @@ WRONG_VALUE = {
     "nul in text": (statement(params=["a\0b"]), "22021"),
     "nul in sql": (statement(sql="SELECT '\0'"), "22021"),
     "nul in name": (statement(params={"a\0": 1}), "22021"),
+    "half a surrogate in sql": (statement(sql="SELECT '\ud800'"), "22021"),
+    "half a surrogate in a name": (statement(params={"\ud800": 1}), "22021"),
     "half a surrogate": (statement(params=["\ud800"]), "22021"),
 }
 

@@ -19,7 +19,7 @@ from knox.models import AuthToken
 from unfold.widgets import UnfoldAdminSplitDateTimeWidget
 
 from monitoring.guarded_admin import GuardedAdmin
-from txstore.api.tokens import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
+from txstore.api.endpoints.tokens import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
 
 
 def default_expiry() -> datetime:

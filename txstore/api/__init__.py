@@ -1,1 +1,1 @@
-"""The REST API: JSON to requests of the store, replies and errors of the store to JSON."""
+"""The REST API. `endpoints/` has one file for each resource, and `base.py` explains how to write an endpoint."""

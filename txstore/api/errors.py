@@ -9,18 +9,21 @@ from __future__ import annotations
 import logging
 import math
 import sqlite3
-from typing import Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 from django.core.exceptions import SuspiciousOperation
 from django.db import OperationalError
 from django.http import HttpRequest, HttpResponse
 from django.views import defaults
+from django.views.decorators.csrf import csrf_exempt
+from msgspec import UNSET, Meta, Struct, UnsetType
 from rest_framework import exceptions
 from rest_framework.response import Response
 
-from nodes.errors import DID_NOT_HAPPEN, UNKNOWN, ErrorInfo, StoreError
-from txstore.api.serializers import conflict_to_json, time_of
+from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, ErrorInfo, StoreError
+from nodes.json_values import untyped_to_json
+from txstore.api.fields import Age, Count, KnownSince, Value, about, copied, matching, time_of
 
 PROBLEM = "application/problem+json"
 RETRY_AFTER_S = 1
@@ -61,6 +64,7 @@ TABLE = {
     "unavailable": Row(503, "Not available now; nothing happened"),
     "outcome_unknown": Row(504, "It is not known whether it happened"),
 }
+STATUSES = tuple(sorted({row.status for row in TABLE.values()}))
 
 _CODE_OF_EXCEPTION: list[tuple[type[exceptions.APIException], str]] = [
     (exceptions.NotAuthenticated, "unauthenticated"),
@@ -74,33 +78,53 @@ _CODE_OF_EXCEPTION: list[tuple[type[exceptions.APIException], str]] = [
 ]
 
 
+class Conflict(Struct):
+    """Names the transaction that won a conflict, and the rows that both needed."""
+
+    transaction: Annotated[str, about("The other transaction; empty if there is none.")]
+    table: str
+    key: Annotated[list[Value], about("The primary key of a row, or a prefix that stands for several rows.")]
+    waited_ms: Annotated[Count, about("The time that this transaction had waited for locks.")]
+    cause: Literal["wounded", "timed_out", "table_changed", "not_available"]
+    help: str
+
+
+class Problem(Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """An error (RFC 9457). `type` links to its documentation, and `outcome` says whether the request happened."""
+
+    type: str
+    title: str
+    status: Literal[STATUSES]
+    detail: Annotated[str, Meta(min_length=1)]
+    code: Literal[tuple(TABLE)]
+    outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
+    retryable: bool
+    sqlstate: Annotated[str, matching("[0-9A-Z]{5}")] = ""
+    transaction: str = ""
+    statement: Annotated[Count, about("The statement at fault, counted from 0.")] = -1
+    database: Annotated[str | UnsetType, about("The registered database at fault.")] = UNSET
+    known_since: KnownSince = ""
+    age: Annotated[Age, about("Begin the retry with this age, so that it keeps its priority.")] = ""
+    conflict: Conflict | UnsetType = UNSET
+
+
 def problem(info: ErrorInfo) -> dict[str, Any]:
-    """The body that describes an error; what is not known of it is left out."""
+    """Returns the body that describes an error, without the fields that do not apply."""
     code = info.code if info.code in TABLE else "internal"
-    body: dict[str, Any] = {
-        "type": f"/docs/errors#{code}",
-        "title": TABLE[code].title,
-        "status": TABLE[code].status,
-        "detail": info.message,
-        "code": code,
-        "outcome": info.outcome,
-        "retryable": info.retryable,
-    }
-    if info.sqlstate:
-        body["sqlstate"] = info.sqlstate
-    if info.transaction:
-        body["transaction"] = info.transaction
-    if info.statement >= 0:
-        body["statement"] = info.statement
-    if "database" in info.detail:
-        body["database"] = info.detail["database"]
-    if "known_since" in info.detail:
-        body["known_since"] = time_of(info.detail["known_since"])
-    if "age" in info.detail:
-        body["age"] = info.detail["age"]
-    if info.conflict:
-        body["conflict"] = conflict_to_json(info.conflict)
-    return body
+    lost, more = info.conflict, info.detail
+    body = copied(
+        info,
+        Problem,
+        type=f"/docs/errors#{code}",
+        **TABLE[code]._asdict(),
+        detail=info.message,
+        code=code,
+        database=more.get("database", UNSET),
+        known_since=time_of(more["known_since"]) if "known_since" in more else "",
+        age=more.get("age", ""),
+        conflict=copied(lost, Conflict, key=[untyped_to_json(value) for value in lost.key]) if lost else UNSET,
+    )
+    return msgspec.to_builtins(body, enc_hook=str.__str__)
 
 
 def headers(info: ErrorInfo) -> dict[str, str]:
@@ -172,10 +196,13 @@ def forbidden(request: HttpRequest, exception: Exception) -> HttpResponse:
     return defaults.permission_denied(request, exception)
 
 
+@csrf_exempt
+def no_such_path(request: HttpRequest) -> HttpResponse:
+    return response(ErrorInfo("not_found", f"There is nothing at {request.path[:200]}."))
+
+
 def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
-    if _is_api(request):
-        return response(ErrorInfo("not_found", f"There is nothing at {request.path[:200]}."))
-    return defaults.page_not_found(request, exception)
+    return no_such_path(request) if _is_api(request) else defaults.page_not_found(request, exception)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:

@@ -3,83 +3,33 @@ database, too), and errors as they are told."""
 
 from __future__ import annotations
 
-from drf_spectacular.utils import OpenApiExample
-
 from nodes.errors import UNKNOWN, ConflictInfo, ErrorInfo
 
 LOST, WON = (f"tab{'a' * 32}{end}" for end in ("bcdef2", "bcdef3"))
 
 
-def _request(name: str, value: object) -> OpenApiExample:
-    return OpenApiExample(name, value, request_only=True)
-
-
-TRANSACTIONS = [
-    _request(
-        "create a table",
-        {
-            "statements": [
-                {"sql": "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"}
-            ]
-        },
-    ),
-    _request("insert", {"statements": [{"sql": "INSERT INTO accounts (id, balance) VALUES (1, 100), (2, 100)"}]}),
-    _request(
-        "transfer",
-        {
-            "statements": [
-                {
-                    "sql": "UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1",
-                    "params": [10, 1],
-                    "expect_rows": 1,
-                },
-                {
-                    "sql": "UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance",
-                    "params": [10, 2],
-                    "expect_rows": 1,
-                },
-            ],
-            "timeout_ms": 10_000,
-        },
-    ),
-    _request(
-        "read",
-        {
-            "statements": [{"sql": "SELECT id, balance FROM accounts WHERE id = :id", "params": {"id": 1}}],
-            "read_only": True,
-        },
-    ),
-    _request(
-        "read the past",
-        {"statements": [{"sql": "SELECT sum(balance), count(*) FROM accounts"}], "as_of": "-5s"},
-    ),
-    _request(
-        "read what may be old",
-        {"statements": [{"sql": "SELECT id, balance FROM accounts"}], "max_staleness_ms": 5_000},
-    ),
-    _request(
-        "change a PostgreSQL database, too",
-        {
-            "statements": [
-                {
-                    "database": "billing",
-                    "sql": "UPDATE accounts SET balance = balance - $1 WHERE id = $2",
-                    "params": [10, 1],
-                    "expect_rows": 1,
-                },
-                {"sql": "UPDATE accounts SET balance = balance + 10 WHERE id = 1", "expect_rows": 1},
-            ]
-        },
-    ),
-    _request("begin an interactive one", {"mode": "interactive"}),
-]
+_CREATE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"
+_DEBIT = "UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1"
+_CREDIT = "UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance"
+_FROM, _TO = {"sql": _DEBIT, "params": [10, 1], "expect_rows": 1}, {"sql": _CREDIT, "params": [10, 2], "expect_rows": 1}
+_READ = {"sql": "SELECT id, balance FROM accounts WHERE id = :id", "params": {"id": 1}}
+TRANSACTIONS = {
+    "create a table": {"statements": [{"sql": _CREATE}]},
+    "insert": {"statements": [{"sql": "INSERT INTO accounts (id, balance) VALUES (1, 100), (2, 100)"}]},
+    "transfer": {"statements": [_FROM, _TO], "timeout_ms": 10_000},
+    "read": {"statements": [_READ], "read_only": True},
+    "read the past": {"statements": [{"sql": "SELECT sum(balance), count(*) FROM accounts"}], "as_of": "-5s"},
+    "read stale data": {"statements": [{"sql": "SELECT id, balance FROM accounts"}], "max_staleness_ms": 5_000},
+    "change a PostgreSQL database too": {"statements": [{"database": "billing", **_FROM}, _TO]},
+    "begin an interactive one": {"mode": "interactive"},
+}
 _RUN = [
     {"sql": "SELECT balance FROM accounts WHERE id = $1", "params": [1], "expect_rows": 1},
     {"sql": "UPDATE accounts SET balance = balance + 1 WHERE id = $1", "params": [1]},
 ]
-STATEMENTS = [_request("read and write", {"statements": _RUN, "timeout_ms": 10_000})]
-SAVEPOINTS = [_request("a name", {"name": "before_the_fees"})]
-TOKENS = [_request("for an hour", {"lifetime_s": 3_600})]
+STATEMENTS = {"read and write": {"statements": _RUN, "timeout_ms": 10_000}}
+SAVEPOINTS = {"a name": {"name": "before_the_fees"}}
+TOKENS = {"for an hour": {"lifetime_s": 3_600}}
 
 AGE_HELPS = "try again with the age that is told: then it is older than all that begin later"
 PROBLEMS = [
@@ -124,7 +74,7 @@ PROBLEMS = [
         sqlstate="72000",
         statement=0,
     ),
-    ErrorInfo("too_large", "The request has 10000 statements; at most 1000 are taken.", sqlstate="54000"),
+    ErrorInfo("too_large", "The request has 10000 statements; the limit is 1000.", sqlstate="54000"),
     ErrorInfo("key_reused", "the key belongs to another request", sqlstate="22023", transaction=LOST),
     ErrorInfo("unsupported_media_type", 'Unsupported media type "text/plain" in request.'),
     ErrorInfo(

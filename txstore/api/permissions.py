@@ -1,9 +1,7 @@
-"""What a user may do: `read`, `write` and `operate` are Django permissions, held by users, groups and every superuser.
+"""Checks the Django permissions `read`, `write` and `operate`.
 
-A view says in `needs` which permission each of its methods asks for, or that any of some will do (USUAL if it says
-nothing); a method that is not there needs only a token.
-
-A transaction belongs to the user who began it. The nodes refuse everybody else; but who may operate may end it.
+A view's `needs` maps each HTTP method to a permission, or to a tuple of which any one is enough. A method that is not
+listed needs only a token. A transaction belongs to the user who began it, but an operator may end it too.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from txstore.models import OPERATE, READ, WRITE
 Needs = dict[str, str | tuple[str, ...]]
 
 ENDING = (WRITE, OPERATE)
-USUAL: Needs = {"GET": READ, "HEAD": READ, "POST": WRITE}
+DEFAULT_NEEDS: Needs = {"GET": READ, "POST": WRITE}
 WORDS = {
     READ: "read the store: that takes the group readers or writers",
     WRITE: "write: that takes the group writers",
@@ -29,20 +27,20 @@ WORDS = {
 }
 
 
-class HasWhatItNeeds(BasePermission):
+class HasPermission(BasePermission):
     """DRF's door; False without a user, which is then told to send a token."""
 
     def has_permission(self, request: Request, view: Any) -> bool:
         if request.user is None:
             return False
-        needed = getattr(view, "needs", USUAL).get(request.method)
+        needed = getattr(view, "needs", DEFAULT_NEEDS).get("GET" if request.method == "HEAD" else request.method)
         any_of = (needed,) if isinstance(needed, str) else needed or ()
         if any_of and not any(map(request.user.has_perm, any_of)):
             raise PermissionDenied(refusal(request, any_of[0]))
         return True
 
 
-def ends_foreign(user: AbstractUser, id: str) -> bool:
+def ends_as_operator(user: AbstractUser, id: str) -> bool:
     """Is it another user's transaction, which this one may end as an operator? Never with a key: those are its own."""
     if ids.is_key(id) or ids.owner_of(ids.from_text(id)) == user.pk:
         return False

@@ -48,15 +48,15 @@ CACHES = {
 }
 
 REST_FRAMEWORK = {
-    "DEFAULT_RENDERER_CLASSES": ["txstore.api.renderers.QuickJSON"],
-    "DEFAULT_PARSER_CLASSES": ["txstore.api.parsers.StrictJSONParser"],
-    "DEFAULT_CONTENT_NEGOTIATION_CLASS": "txstore.api.parsers.AlwaysJSON",
+    "DEFAULT_RENDERER_CLASSES": ["txstore.api.validation.JSONRenderer"],
+    "DEFAULT_PARSER_CLASSES": ["txstore.api.validation.StrictJSONParser"],
+    "DEFAULT_CONTENT_NEGOTIATION_CLASS": "txstore.api.validation.AlwaysJSON",
     "DEFAULT_AUTHENTICATION_CLASSES": ["txstore.api.auth.BearerToken"],
-    "DEFAULT_PERMISSION_CLASSES": ["txstore.api.permissions.HasWhatItNeeds"],
+    "DEFAULT_PERMISSION_CLASSES": ["txstore.api.permissions.HasPermission"],
     "DEFAULT_THROTTLE_CLASSES": ["txstore.api.throttles.CallerThrottle"],
     "DEFAULT_THROTTLE_RATES": rates(dict(os.environ)),
     "DEFAULT_METADATA_CLASS": None,
-    "DEFAULT_SCHEMA_CLASS": "drf_spectacular.openapi.AutoSchema",
+    "DEFAULT_SCHEMA_CLASS": "txstore.api.openapi.EndpointSchema",
     "EXCEPTION_HANDLER": "txstore.api.errors.on_exception",
     "UNAUTHENTICATED_USER": None,
 }
@@ -72,8 +72,7 @@ SPECTACULAR_SETTINGS = {
     "SERVE_AUTHENTICATION": [],
     "SERVE_INCLUDE_SCHEMA": False,
     "SORT_OPERATIONS": False,
-    "DISABLE_DOCSTRING_DESCRIPTIONS": True,
-    "POSTPROCESSING_HOOKS": ["txstore.api.openapi.finish"],
+    "POSTPROCESSING_HOOKS": [],
     "SWAGGER_UI_DIST": "SIDECAR",
     "SWAGGER_UI_FAVICON_HREF": "SIDECAR",
     "SWAGGER_UI_SETTINGS": {

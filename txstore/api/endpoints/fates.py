@@ -1,0 +1,66 @@
+"""Reports whether a transaction committed, and fences one whose outcome is still open."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from nodes import ids, requests
+from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, NotFound
+from nodes.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
+from txstore import store
+from txstore.api import fields
+from txstore.api.base import StoreView, endpoint
+from txstore.api.fields import Timestamp, about, matching, timestamp
+from txstore.api.permissions import ENDING, ends_as_operator
+from txstore.operations import audit
+
+KEY_PATTERN = "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}"
+IdOrKey = Annotated[
+    str,
+    matching(f"({fields.ID_PATTERN}|{KEY_PATTERN})"),
+    Meta(title="transaction", description="A transaction id of this cluster, or the Idempotency-Key of a request."),
+]
+
+
+class Fate(Struct):
+    id: IdOrKey
+    state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED]
+    outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
+    commit_ts: Timestamp | None
+    reason: str | None
+    transaction: Annotated[str | None, about("The id that was committed under a key.")]
+    known_since: fields.KnownSince | None
+
+    @classmethod
+    def of(cls, fate: requests.Fate) -> Self:
+        known_since = fields.time_of(fate.known_since) if fate.known_since else None
+        return fields.copied(fate, cls, commit_ts=timestamp(fate.commit_ts), known_since=known_since)
+
+
+class FateView(StoreView):
+    @endpoint("fate", "Show whether a transaction committed", errors=(504,))
+    def get(self, request: Request, id: IdOrKey) -> Fate:
+        return Fate.of(store.on_behalf_of(request.user).fate(read_id(id)))
+
+
+class FenceView(StoreView):
+    needs = {"POST": ENDING}
+
+    @endpoint("fence", "Make sure that a transaction is committed or will never be", errors=(504,))
+    def post(self, request: Request, id: IdOrKey, body: fields.Nothing) -> Fate:
+        id = read_id(id)
+        if ends_as_operator(request.user, id):
+            return Fate.of(audit.resolve(id, request.user.get_username(), "REST"))
+        return Fate.of(store.on_behalf_of(request.user).fence(id))
+
+
+def read_id(text: str) -> str:
+    """Returns a transaction id or a key in lower case. Raises NotFound if no transaction can have it."""
+    try:
+        (ids.key_of if ids.is_key(text) else ids.from_text)(text)
+    except ValueError as error:
+        raise NotFound(f"There is no transaction {text[:80]!r}: {error}.") from error
+    return text.lower()
