@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from monitoring.selfcheck.bank import Transfer
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
 from txstore.config.home import Home, Shape
 from txstore.demo import victim
-from txstore.demo.bank import START, Transfer, windows
+from txstore.demo.accounts import START, windows
 from txstore.demo.gauge import Gauge
 from txstore.demo.proof import Books, Claim, judge
 from txstore.demo.traffic import Told

@@ -1,13 +1,15 @@
-"""The bank: money moves between the accounts of a book, and each transfer writes itself into the book's ledger.
+"""The bank that the self-check, the demo and the end-to-end tests share.
 
-The ledger is a set for the checker, so who saw which transfers must be in one order. Besides, whoever reads a book, on
-one snapshot or under locks, must find on each account what it had at first and what the ledger that it read says.
+A transfer debits one account, credits another and adds a row to the ledger. So every snapshot must show each account
+with its first balance plus its entries in the ledger.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from random import Random
+from typing import NamedTuple
 
 from monitoring.selfcheck.checker.anomalies import BROKEN_INVARIANT, Anomaly
 from monitoring.selfcheck.checker.history import INSERT, SCAN, Operation
@@ -19,8 +21,55 @@ from nodes.requests import Result, Statement
 ACCOUNTS, START, MOST_MOVED = 4, 100, 30
 
 
+class Transfer(NamedTuple):
+    """One transfer, which is also a row of the ledger."""
+
+    number: int
+    source: int
+    target: int
+    amount: int
+
+    @classmethod
+    def draw(cls, number: int, accounts: range, rng: Random, most: int = 5) -> Transfer:
+        source, target = rng.sample(accounts, 2)
+        return cls(number, source, target, rng.randint(1, most))
+
+    def statements(self, prefix: str = "") -> list[Statement]:
+        """Returns the debit, the credit and the ledger entry for `tables(prefix)`. Each must change one row."""
+        update = f"UPDATE {prefix}accounts SET balance = balance"
+        record = f"INSERT INTO {prefix}ledger (id, source, target, amount) VALUES ($1, $2, $3, $4)"
+        return [
+            Statement(f"{update} - $1 WHERE id = $2 AND balance >= $1", [self.amount, self.source], 1),
+            Statement(f"{update} + $1 WHERE id = $2", [self.amount, self.target], 1),
+            Statement(record, list(self), 1),
+        ]
+
+
+def tables(prefix: str = "") -> list[str]:
+    """Returns the statements that create the accounts and the ledger."""
+    create = f"CREATE TABLE IF NOT EXISTS {prefix}"
+    return [
+        f"{create}accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL, CHECK (balance >= 0))",
+        f"{create}ledger (id BIGINT PRIMARY KEY, source INT NOT NULL, target INT NOT NULL, amount BIGINT NOT NULL)",
+    ]
+
+
+def wrong_balances(before: dict[int, int], after: dict[int, int], ledger: Iterable[Sequence[int]]) -> list[str]:
+    """Describes each account whose balance `after` differs from its balance `before` plus its ledger entries."""
+    expected = Counter(before)
+    for _, source, target, amount in ledger:
+        expected[source] -= amount
+        expected[target] += amount
+    return [
+        f"account {account} has {after.get(account)}, its ledger entries make {expected[account]}"
+        for account in sorted(after.keys() | expected.keys())
+        if after.get(account) != expected[account]
+    ]
+
+
 class Bank(Workload):
-    """A reading transaction is of SELECTs alone, so on a snapshot, or has a transfer behind it, so under locks."""
+    """The self-check's workload. It keeps many small books in one pair of tables, and the checker treats each ledger as
+    a set. A read runs on a snapshot, or under locks if a transfer follows it."""
 
     name, tables = "bank", {"accounts": "accounts", "ledger": "ledger"}
     turns = 30
@@ -52,7 +101,7 @@ class Bank(Workload):
                 return operations
             balances = {row[0]: row[1] for row in results[0].rows}
             ledger = results[1].rows
-            words = wrong_balances(balances, ledger)
+            words = faults_of_book(balances, ledger)
             self.wrong += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {each}", ()) for each in words]
             return [operations[0]._replace(value=frozenset(row[0] for row in ledger)), *operations[1:]]
 
@@ -70,8 +119,7 @@ class Bank(Workload):
 
     def _transfer(self, session: Session, book: int) -> list[tuple[Operation | None, Statement]]:
         accounts, ledger = self.scratch.name("accounts"), self.scratch.name("ledger")
-        source, target = session.rng.sample(range(ACCOUNTS), 2)
-        amount, number = session.rng.randint(1, MOST_MOVED), session.value()
+        number, source, target, amount = Transfer.draw(session.value(), range(ACCOUNTS), session.rng, MOST_MOVED)
         add = f"UPDATE {accounts} SET balance = balance + $1 WHERE book = $2 AND id = $3"
         record = f"INSERT INTO {ledger} (book, id, source, target, amount) VALUES ($1, $2, $3, $4, $5)"
         return [
@@ -87,15 +135,7 @@ class Bank(Workload):
         return self.wrong
 
 
-def wrong_balances(balances: dict[int, int], ledger: Iterable[list[Any]]) -> list[str]:
-    """In words what accounts have other than the ledger says; rows of the ledger are (id, source, target, amount)."""
-    expected = dict.fromkeys(range(ACCOUNTS), START)
-    rows = sorted(ledger)
-    for _, source, target, amount in rows:
-        expected[source] -= amount
-        expected[target] += amount
-    return [
-        f"account {account} has {balances.get(account)}, and the ledger that was read with it makes {amount}: {rows}"
-        for account, amount in expected.items()
-        if balances.get(account) != amount
-    ]
+def faults_of_book(balances: dict[int, int], ledger: list[list[int]]) -> list[str]:
+    """Describes the wrong balances of one book, each with the ledger that was read with it."""
+    wrong = wrong_balances(dict.fromkeys(range(ACCOUNTS), START), balances, ledger)
+    return [f"{each}: {sorted(ledger)}" for each in wrong]

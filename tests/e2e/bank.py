@@ -1,4 +1,4 @@
-"""The bank: its tables, which shard each row is on, and the three statements of one transfer.
+"""Spreads the bank of monitoring/selfcheck/bank.py over the shards of a test cluster, and reads it back.
 
 A transfer debits an account on one shard, credits one on a second, and writes its number into the ledger on a third.
 `counters` holds one row per shard, raised by the probes that measure when a shard serves again.
@@ -8,20 +8,14 @@ from __future__ import annotations
 
 from random import Random
 
+from monitoring.selfcheck.bank import Transfer, tables
 from nodes.client import Cluster
 from nodes.requests import Request, Statement
 from nodes.sql.keys import shard_of_slot, shard_slot
 
 ACCOUNTS, START_BALANCE, MOST_MOVED = 300, 1000, 5
 NUMBERS_PER_CLIENT = 1_000_000_000
-TABLES = (
-    "CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL, CHECK (balance >= 0))",
-    "CREATE TABLE ledger (id BIGINT PRIMARY KEY, source INT NOT NULL, target INT NOT NULL, amount BIGINT NOT NULL)",
-    "CREATE TABLE counters (id INT PRIMARY KEY, value BIGINT NOT NULL)",
-)
-DEBIT = "UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1"
-CREDIT = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
-RECORD = "INSERT INTO ledger (id, source, target, amount) VALUES ($1, $2, $3, $4)"
+TABLES = (*tables(), "CREATE TABLE counters (id INT PRIMARY KEY, value BIGINT NOT NULL)")
 COUNT_UP = "UPDATE counters SET value = value + 1 WHERE id = $1 RETURNING value"
 READ_ACCOUNTS = "SELECT id, balance FROM accounts"
 READ_LEDGER = "SELECT id, source, target, amount FROM ledger WHERE id >= $1 AND id < $2"
@@ -84,16 +78,11 @@ class Moves:
 
 def transfer_statements(number: int, source: int, target: int, amount: int) -> list[tuple[str, list[int]]]:
     """(sql, params) of one transfer; each has to change exactly one row."""
-    return [
-        (DEBIT, [amount, source]),
-        (CREDIT, [amount, target]),
-        (RECORD, [number, source, target, amount]),
-    ]
+    return [(each.sql, each.params) for each in Transfer(number, source, target, amount).statements()]
 
 
 def transfer_request(number: int, source: int, target: int, amount: int, timeout_ms: int) -> Request:
-    statements = [Statement(sql, params, 1) for sql, params in transfer_statements(number, source, target, amount)]
-    return Request(statements, timeout_ms)
+    return Request(Transfer(number, source, target, amount).statements(), timeout_ms)
 
 
 def read_request(*queries: tuple[str, list[int]], timeout_ms: int = 10_000) -> Request:

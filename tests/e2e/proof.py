@@ -13,6 +13,9 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from monitoring.selfcheck.bank import Transfer as Entry
+from monitoring.selfcheck.bank import wrong_balances
+
 COMMITTED, REFUSED, UNKNOWN, ABORTED, UNNAMED = "committed", "refused", "unknown", "aborted", "unnamed"
 
 
@@ -45,15 +48,6 @@ class Transfer(NamedTuple):
         return None if told == UNNAMED else told == COMMITTED
 
 
-class Entry(NamedTuple):
-    """A row of the ledger."""
-
-    number: int
-    source: int
-    target: int
-    amount: int
-
-
 def judge(
     before: dict[int, int], after: dict[int, int], ledger: Iterable[Entry], transfers: Iterable[Transfer]
 ) -> list[str]:
@@ -63,7 +57,7 @@ def judge(
     return [
         *_wrong_entries(entries, by_number),
         *_missing_entries({entry.number for entry in entries}, by_number),
-        *_wrong_balances(before, after, entries),
+        *wrong_balances(before, after, entries),
         *_shared_timestamps(by_number.values()),
     ]
 
@@ -88,19 +82,6 @@ def _wrong_entries(entries: list[Entry], transfers: dict[int, Transfer]) -> list
 def _missing_entries(numbers: set[int], transfers: dict[int, Transfer]) -> list[str]:
     lost = [transfer for number, transfer in transfers.items() if transfer.happened and number not in numbers]
     return [f"it happened by its answer, but is not in the ledger: {transfer}" for transfer in lost]
-
-
-def _wrong_balances(before: dict[int, int], after: dict[int, int], entries: list[Entry]) -> list[str]:
-    expected = Counter(before)
-    for entry in entries:
-        expected[entry.source] -= entry.amount
-        expected[entry.target] += entry.amount
-    accounts = sorted(before.keys() | after.keys() | expected.keys())
-    return [
-        f"account {account} has {after.get(account)}, its ledger entries make {expected[account]}"
-        for account in accounts
-        if after.get(account) != expected[account]
-    ]
 
 
 def _shared_timestamps(transfers: Iterable[Transfer]) -> list[str]:

@@ -137,7 +137,7 @@ class Writer(Worker):
     def transfer(self, lost: int, shards: tuple[int, int], key: str) -> None:
         amount = self.rng.randint(1, bank.MOST_MOVED)
         source, target = (self.rng.choice(self.party.rows[shard]) for shard in shards)
-        debit, credit = Statement(bank.DEBIT, [amount, source], 1), Statement(bank.CREDIT, [amount, target], 1)
+        debit, credit, _ = bank.Transfer(0, source, target, amount).statements()
         changes = [("accounts", source, -amount), ("accounts", target, amount)]
         self._write(self.through(lost), Request([debit, credit], key=key), changes)
 

@@ -9,15 +9,15 @@ nothing else.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from monitoring.selfcheck.bank import Transfer, wrong_balances
 from nodes.client import Cluster
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
 from nodes.requests import Request, Statement
-from txstore.demo.bank import START, Transfer, windows
+from txstore.demo.accounts import START, windows
 from txstore.demo.traffic import Told
 
 WINDOW_ROWS = 5_000
@@ -72,13 +72,14 @@ def judge(books: Books, accounts: int, told: list[Told], settled: int) -> list[C
     """Every claim, whether it holds or not. `settled`: of how many `told` the outcome was learnt afterwards."""
     entries = {entry.number: entry for entry in books.ledger}
     by_outcome = {outcome: [each for each in told if each.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)}
+    wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), START), books.balances, books.ledger)
     total, wanted = sum(books.balances.values()), accounts * START
     return [
         Claim(
             f"the money is all there: {total:,} on {len(books.balances):,} accounts",
             [] if (total, len(books.balances)) == (wanted, accounts) else [f"{wanted:,} on {accounts:,} there were"],
         ),
-        Claim("each balance is what it was plus its ledger entries", _wrong_balances(books, accounts)),
+        Claim("each balance is what it was plus its ledger entries", wrong),
         Claim(
             f"each of {len(by_outcome[HAPPENED]):,} acknowledged transfers is in the ledger, as it was asked for",
             _missing(entries, by_outcome[HAPPENED]),
@@ -96,18 +97,6 @@ def judge(books: Books, accounts: int, told: list[Told], settled: int) -> list[C
             f"all {settled:,} whose answer was lost agree with their fate, asked for by key",
             [f"{each.transfer} ({each.key})" for each in told if each.outcome == UNKNOWN],
         ),
-    ]
-
-
-def _wrong_balances(books: Books, accounts: int) -> list[str]:
-    expected = Counter(dict.fromkeys(range(1, accounts + 1), START))
-    for entry in books.ledger:
-        expected[entry.source] -= entry.amount
-        expected[entry.target] += entry.amount
-    return [
-        f"account {account} has {books.balances.get(account)}, its entries make {expected[account]}"
-        for account in sorted(expected.keys() | books.balances.keys())
-        if books.balances.get(account) != expected[account]
     ]
 
 

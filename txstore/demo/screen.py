@@ -13,7 +13,7 @@ from rich.panel import Panel
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from txstore.demo.bank import Tell
+from txstore.demo.accounts import Tell
 from txstore.demo.gauge import Gauge
 from txstore.demo.proof import Claim
 

@@ -13,7 +13,7 @@ from typing import Any
 from nodes.client import Cluster
 from nodes.errors import UNKNOWN, StoreError
 from txstore.config.home import Home
-from txstore.demo import bank, proof, victim
+from txstore.demo import accounts, proof, victim
 from txstore.demo.gauge import Gauge
 from txstore.demo.screen import Screen
 from txstore.demo.traffic import Told, Traffic, settle
@@ -74,7 +74,7 @@ class Tour:
 
     def load(self) -> None:
         with self.screen.progress() as tell:
-            bank.prepare(self.cluster, self.wishes.accounts, tell)
+            accounts.prepare(self.cluster, self.wishes.accounts, tell)
 
     def move(self) -> list[Told]:
         """The transfers; ends early at Ctrl-C. What the clients were told."""

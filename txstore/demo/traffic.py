@@ -12,9 +12,11 @@ from random import Random
 from typing import NamedTuple
 from uuid import uuid4
 
+from monitoring.selfcheck.bank import Transfer
 from nodes.client import Cluster
 from nodes.errors import HAPPENED, UNKNOWN, StoreError
-from txstore.demo.bank import Transfer, draw
+from nodes.requests import Request
+from txstore.demo.accounts import PREFIX
 
 TIMEOUT_MS = 10_000
 RETRY_S = 0.05
@@ -60,7 +62,7 @@ class Traffic:
         rng = Random()
         number = client + 1
         while not self._over.is_set():
-            told = self._transfer(draw(number, self._accounts, rng))
+            told = self._transfer(Transfer.draw(number, range(1, self._accounts + 1), rng))
             self.told.append(told)
             number += clients
             if told.code:
@@ -69,7 +71,7 @@ class Traffic:
     def _transfer(self, transfer: Transfer) -> Told:
         begun, key = time.monotonic(), str(uuid4())
         try:
-            reply = self._cluster.submit(transfer.request(TIMEOUT_MS, key))
+            reply = self._cluster.submit(Request(transfer.statements(PREFIX), TIMEOUT_MS, key=key))
         except StoreError as error:
             return Told(transfer, error.info.outcome, key, begun, time.monotonic(), code=error.info.code)
         return Told(transfer, HAPPENED, key, begun, time.monotonic(), reply.attempts)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from monitoring.checks.verdicts import FAIL, OK, UNKNOWN
-from monitoring.selfcheck.bank import wrong_balances
+from monitoring.selfcheck.bank import faults_of_book
 from monitoring.selfcheck.run import WORKLOADS, Finding, Wishes, run, worst_of
 from monitoring.selfcheck.scratch import KEPT_S, Scratch, Supply
 from nodes.errors import BadRequest, Unavailable
@@ -144,7 +144,7 @@ def test_rows_come_once_however_often_they_are_asked_for() -> None:
 
 
 def test_balances_that_the_ledger_does_not_explain_are_told() -> None:
-    assert wrong_balances({0: 90, 1: 110, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == []
-    assert wrong_balances({0: 90, 1: 100, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == [
-        "account 1 has 100, and the ledger that was read with it makes 110: [[1, 0, 1, 10]]"
+    assert faults_of_book({0: 90, 1: 110, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == []
+    assert faults_of_book({0: 90, 1: 100, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == [
+        "account 1 has 100, its ledger entries make 110: [[1, 0, 1, 10]]"
     ]

@@ -1,60 +1,24 @@
-"""The bank of the demo: two tables of its own, how they are filled, and what one transfer is.
+"""Prepares the demo's bank: an empty ledger, and accounts numbered from 1 that each hold START.
 
-Accounts are numbered from 1 and begin with START each. A transfer debits one, credits another and writes its number
-into the ledger, so the ledger tells what every balance must be. It is asked for under an idempotency key, so that a
-lost answer can be asked for again. A run begins with an empty ledger and full accounts: what an earlier run left is
-cleared, accounts that are there already are kept, missing ones are added.
-
-*Invariant*: every step may be repeated, so a run that was interrupted leaves nothing that the next one cannot mend.
+*Invariant*: every step can be repeated, so the next run repairs whatever an interrupted run left behind.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from random import Random
-from typing import NamedTuple
 
+from monitoring.selfcheck import bank
 from nodes.client import Cluster
 from nodes.requests import Request, Statement
 
-START, MOST_MOVED = 1000, 5
+START = 1000
 LOAD_ROWS, CLEAR_ROWS = 500, 2_000
 COUNTS_A_REQUEST = 500
 DDL_S = 60.0
-TABLES = (
-    "CREATE TABLE IF NOT EXISTS demo_accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL, CHECK (balance >= 0))",
-    "DROP TABLE IF EXISTS demo_ledger",
-    "CREATE TABLE demo_ledger (id BIGINT PRIMARY KEY, source INT NOT NULL, target INT NOT NULL,"
-    " amount BIGINT NOT NULL)",
-)
-DEBIT = "UPDATE demo_accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1"
-CREDIT = "UPDATE demo_accounts SET balance = balance + $1 WHERE id = $2"
-RECORD = "INSERT INTO demo_ledger (id, source, target, amount) VALUES ($1, $2, $3, $4)"
+PREFIX = "demo_"
 
 Tell = Callable[[str, int, int], None]
 """Told (what is being done, done, of how many) while the bank is prepared."""
-
-
-class Transfer(NamedTuple):
-    """What a client asks for; also a row of the ledger."""
-
-    number: int
-    source: int
-    target: int
-    amount: int
-
-    def request(self, timeout_ms: int, key: str) -> Request:
-        statements = [
-            Statement(DEBIT, [self.amount, self.source], 1),
-            Statement(CREDIT, [self.amount, self.target], 1),
-            Statement(RECORD, list(self), 1),
-        ]
-        return Request(statements, timeout_ms, key=key)
-
-
-def draw(number: int, accounts: int, rng: Random) -> Transfer:
-    source, target = rng.sample(range(1, accounts + 1), 2)
-    return Transfer(number, source, target, rng.randint(1, MOST_MOVED))
 
 
 def windows(last: int, size: int) -> Iterator[tuple[int, int]]:
@@ -64,7 +28,7 @@ def windows(last: int, size: int) -> Iterator[tuple[int, int]]:
 
 def prepare(cluster: Cluster, accounts: int, tell: Tell) -> None:
     """The tables as a run begins with them."""
-    for statement in TABLES:
+    for statement in ("DROP TABLE IF EXISTS demo_ledger", *bank.tables(PREFIX)):
         cluster.execute(statement, timeout=DDL_S)
     _remove(cluster, accounts, tell)
     _fill(cluster, accounts, tell)
