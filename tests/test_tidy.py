@@ -26,6 +26,17 @@ def test_imports_go_down():
     assert complaints(check, tidy.source_files()) == []
 
 
+def test_import_cycles_stay_in_one_folder_and_have_two_files():
+    assert tidy.wrong_cycles(tidy.product_imports()) == []
+
+
+def test_a_long_cycle_and_a_cycle_across_folders_are_found():
+    a, b, c, far = map(Path, ["x/a.py", "x/b.py", "x/c.py", "y/a.py"])
+    assert tidy.wrong_cycles({a: {b}, b: {a, c}, c: set()}) == []
+    assert tidy.wrong_cycles({a: {b}, b: {c}, c: {a}}) == ["an import cycle: x/a.py, x/b.py, x/c.py"]
+    assert tidy.wrong_cycles({a: {far}, far: {a}}) == ["an import cycle: x/a.py, y/a.py"]
+
+
 def test_no_test_sleeps_outside_e2e():
     assert complaints(lambda path: tidy.sleeps(path.read_text(), tidy.module_name(path)), tidy.source_files()) == []
 

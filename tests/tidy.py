@@ -156,6 +156,32 @@ def wrong_imports(text: str, module: str, is_package: bool = False) -> list[str]
     return complaints
 
 
+def wrong_cycles(imports: dict[Path, set[Path]]) -> list[str]:
+    """Reports import cycles that cross folders or have more than two files. Raft's roles turn into each other."""
+    reached = {path: set(direct) for path, direct in imports.items()}
+    for through in reached:
+        for found in reached.values():
+            if through in found:
+                found |= reached[through]
+    cycles = {tuple(sorted(other for other in reached[path] if path in reached[other])) for path in reached}
+    return sorted(
+        f"an import cycle: {', '.join(map(str, cycle))}"
+        for cycle in cycles
+        if len({path.parent for path in cycle}) > 1 or (len(cycle) > 2 and cycle[0].parent.name != "raft")
+    )
+
+
+def product_imports() -> dict[Path, set[Path]]:
+    """Maps each file of the product to the files that it imports."""
+    files = {module_name(path): path for path in source_files() if floor_of(module_name(path)) != FLOORS["tests"]}
+    found = {}
+    for module, path in files.items():
+        names = imported(path.read_text(), module, path.name == "__init__.py")
+        modules = {name if name in files else name.rpartition(".")[0] for name in names}
+        found[path] = {files[name] for name in modules if name in files}
+    return found
+
+
 def sleeps(text: str, module: str) -> list[str]:
     """Tests that sleep: only the ones with real processes may."""
     if not is_within(module, "tests") or is_within(module, "tests.e2e"):

@@ -1,5 +1,5 @@
-"""The Celery app of worker and beat. What runs is in the `tasks.py` of `monitoring` and `txstore`, how often
-is for the admin to say.
+"""The Celery app of worker and beat. What runs is in the `tasks.py` of `monitoring` and `txstore.operations`;
+the admin says how often.
 
 Both wait for Django's database to be migrated, whoever does that: so the order in which programs start is free.
 """
@@ -18,7 +18,7 @@ os.environ.setdefault("CELERY_SKIP_CHECKS", "1")
 
 app = Celery("txstore")
 app.config_from_object("django.conf:settings", namespace="CELERY")
-app.autodiscover_tasks(["monitoring", "txstore"])
+app.autodiscover_tasks(["monitoring", "txstore.operations"])
 
 
 @worker_init.connect

@@ -24,7 +24,6 @@ from nodes.gateway.keyed import fate_of_key
 from nodes.gateway.ownership import PROGRAM, foreign, key_of
 from nodes.gateway.questions import (
     OUTCOMES,
-    CatalogQuestion,
     FateQuestion,
     FreshCatalog,
     GatewayQuestion,
@@ -153,13 +152,8 @@ class Inquiries:
         """What a client key belongs to, from its home, by a read index begun now or later."""
         self._ask(KeyQuestion, (key, fence, since), deadline, then)
 
-    def ask_catalog(self, deadline: int, then: Callable[[int | None, StoreError | None], None]) -> None:
-        """The version of the catalog at `s0`, by a read index begun now or later."""
-        self._ask(CatalogQuestion, (), deadline, then)
-
-    def refresh_catalog(self, timeout_ms: int, then: Callable[[StoreError | None], None]) -> None:
+    def refresh_catalog(self, deadline: int, then: Callable[[StoreError | None], None]) -> None:
         """Calls `then` when the catalog here has every DDL that was committed before this call, or with an error."""
-        deadline = self._deadline(timeout_ms)
         self._ask(FreshCatalog, (self._catalog.when,), deadline, lambda version, error: then(error))
 
     def transfer_leader(

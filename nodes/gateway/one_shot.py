@@ -1,35 +1,34 @@
-"""One request on its way through a gateway: planned, bound, attempted, retried, answered.
+"""A one-shot request from its arrival to its reply (docs/architecture/7-node.md). Start reading at `run`.
 
-*Invariants*: a retry takes a new id and the old age, and only after the last attempt is known not to have happened. A
-named attempt is the only one, and is not begun when its client cannot be told: who read to the clean end of its
-connection and saw no name concludes that no attempt began. A request with a client key is told that it did not happen
-only after its key's home was asked, by a read index begun after the refusal.
+    plan ─┬─ read one snapshot ── merge the rows ───────────────────────────┬─ reply
+          └─ attempt: ask the shards ── merge and check the rows ── decide ─┘
+
+*Invariants*:
+- A retry takes a new id and keeps its age. It begins only when the last attempt certainly did not happen.
+- A named request has one attempt, which begins only after its id was sent to the client. A client that reads its
+  connection to a clean end without seeing an id concludes that no attempt began.
+- A request with a client key hears "did not happen" only after the key's home was asked, later than the refusal.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nodes import ids
 from nodes.core.txn import ages
 from nodes.core.txn.attempt import Aborted, Attempt, Committed, Taken, Unknown, Unsent
 from nodes.core.txn.messages import ENDED, FAILED, STALE, TOO_LATE, WOUNDED, KeyBinding, KeyKnown, KeyRecord, Refused
-from nodes.errors import (
-    DID_NOT_HAPPEN,
-    BadRequest,
-    ErrorInfo,
-    OutcomeUnknown,
-    SnapshotTooOld,
-    StoreError,
-)
+from nodes.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, SnapshotTooOld, StoreError, Unavailable
 from nodes.gateway.as_of import AsOf, parse
+from nodes.gateway.attempts import HOME
 from nodes.gateway.follower_reads import Wanted
-from nodes.gateway.keyed import keyed
-from nodes.gateway.refusals import KEY_TAKEN, UNANSWERED, cause_of, error_of, is_fenced
-from nodes.gateway.statements import Rows, parts_of, unsent
+from nodes.gateway.keyed import Keyed, keyed
+from nodes.gateway.questions import deadline_after
+from nodes.gateway.refusals import KEY_TAKEN, is_fenced
+from nodes.gateway.statements import Rows, StalePlan, parts_of
+from nodes.gateway.tasks import Future, Task
 from nodes.reports import activity
 from nodes.reports.trace import Record
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results
@@ -39,328 +38,264 @@ from nodes.sql.bound import Bound
 if TYPE_CHECKING:
     from nodes.gateway.gateway import Gateway
 
-KEYED_SHARE = 0.8  # of the time that is left: then its key's home can still be asked
+KEYED_SHARE = 0.8  # an attempt with a key gets this share of the time left, so that the key's home can still be asked
 UNDEFINED_TABLE = "42P01"
-DATE_TICKS = 10  # a refusal waits no longer for the age that it tells
-HOME = "c1"  # the home of everything that is not one shard's own: its leader stamps commit_ts without another step
+DATE_TICKS = 10  # an error waits this long at most for the age that it carries
+End = Committed | Aborted | Taken | Unknown | Unsent
 
 
-class Execution:
-    """`on_named(id)` before the first message of a named attempt leaves (a StoreError: the client cannot be told); then
-    `on_end(Reply | StoreError)` once."""
+class OneShot:
+    """A named request has `on_named`, which sends the attempt's id to the client or raises a StoreError."""
 
     def __init__(
-        self,
-        gateway: Gateway,
-        request: Request,
-        user: int,
-        deadline: int,
-        named: bool,
-        age: bytes,
-        on_named: Callable[[str], None],
-        on_end: Callable[[Reply | StoreError], None],
+        self, gateway: Gateway, request: Request, user: int, age: bytes, on_named: Callable[[str], None] | None
     ) -> None:
-        self.gateway = gateway
         self.request = request
         self.user = user
-        self.deadline = deadline
-        self.age = age
-        self.attempts = 0
+        self.id = ""  # of the newest attempt
+        self.kind, self.begun_us = "write", gateway.surroundings.world.clock_us()
+        self.bounds: list[Bound] = []
+        self.task: Task | None = None
         self._keyed = keyed(request, user)
         self._as_of = _past(request)
-        self.past = 0  # the timestamp as of which it is planned, if that is not now
-        self._named = named
+        self._gateway = gateway
+        self._around = gateway.surroundings
+        self._deadline = deadline_after(self._around.now, request.timeout_ms)
+        self._age = age
         self._on_named = on_named
-        self._answer_client = on_end
-        self._kind, self._begun_us = "write", gateway.surroundings.world.clock_us()
-        self._bounds: list[Bound] = []
-        self._made: Results = None  # those of an attempt, before its commit is proposed
         self._txn = b""
-        self._text = ""  # of that id
         self._record: Record | None = None
-        self.is_abandoned = False
-        self._stop: Callable[[], None] = _do_nothing
+        self._checking: Task | None = None
+        self._results: Results | None = None  # merged before the commit was proposed
+        self._cancelled: StoreError | None = None
 
-    # -- planning
-
-    def run(self, bounds: list[Bound]) -> None:
-        """Its statements are planned, and bound to their parameters."""
-        self._bounds = bounds
-        reads_only = all(bound.reads_only for bound in bounds)
-        if self.is_abandoned:
-            return
-        if (error := self._refusal(reads_only)) is not None:
-            self.fail(error)
-        elif reads_only and self.request.read_only is not False and self._keyed is None:
-            self._read()
+    async def run(self) -> Reply:
+        """Returns the reply, or raises the error for the client."""
+        try:
+            self._gateway.admit(self.request, self.user)
+            if self.request.session_token > self._gateway.attempts.heard:
+                await self._gateway.attempts.draw(self._deadline)
+            reply = await self._execute()
+        except StoreError as error:
+            failure = error
         else:
-            self.gateway.when_dated(self.deadline, self.fail, self._attempt)
+            return reply if isinstance(reply, Reply) else self._repeat(reply)
+        if self._keyed is not None:
+            return self._repeat(await self._find_earlier(self._keyed, failure))
+        if self._as_of is not None and not failure.info.retryable:
+            return await self._read_dropped_tables(self._as_of, failure)
+        raise failure
 
-    def _refusal(self, reads_only: bool) -> BadRequest | None:
-        request, heard = self.request, self.gateway.heard
+    def cancel(self, error: StoreError) -> None:
+        """Stops the request's work on all nodes. A commit that may have been proposed goes on."""
+        self._cancelled = error
+        if self.task is not None:
+            self.task.cancel(error)
+        if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
+            attempt.abandon()
+
+    async def _execute(self, past: int = 0) -> Reply | KeyRecord:
+        """Plans and runs the statements, and does so again if a table has changed in between."""
+        statements = self._gateway.statements
+        while True:
+            now_us = self._around.clock_ms() * 1000
+            self.bounds = await statements.plan(self.request.statements, now_us, self.user, self._deadline, past)
+            try:
+                if self._needs_locks():
+                    return await self._write()
+                return await self._read()
+            except StalePlan as stale:
+                version = stale.version
+            await statements.catch_up(version, self._deadline)
+
+    def _needs_locks(self) -> bool:
+        """Raises BadRequest if the options of the request contradict its statements."""
+        request, heard = self.request, self._gateway.attempts.heard
+        reads_only = all(bound.reads_only for bound in self.bounds)
         if request.session_token > heard:
             words = f"the session token is {request.session_token}, and the newest timestamp is {heard}"
-            return BadRequest(f"{words}: it is no token of this cluster", sqlstate="22023")
+            raise BadRequest(f"{words}: it is no token of this cluster", sqlstate="22023")
         if request.read_only and not reads_only:
-            return BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")
-        is_locked = not reads_only or request.read_only is False or self._keyed is not None
-        if is_locked and (self._as_of is not None or request.max_staleness_ms):
+            raise BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")
+        needs_locks = not reads_only or request.read_only is False or self._keyed is not None
+        if needs_locks and (self._as_of is not None or request.max_staleness_ms):
             which = "as_of" if self._as_of is not None else "max_staleness_ms"
             words = "reads the past: every statement must be a SELECT, without read_only false and without a key"
-            return BadRequest(f"{which} {words}", sqlstate="25006")
-        return None
-
-    # -- a client that has gone
-
-    def is_doing(self, stop: Callable[[], None]) -> None:
-        """Something begins that takes a while; `stop` gives it up."""
-        self._stop = stop
-
-    def abandon(self) -> None:
-        """Nobody waits for it any more: what can be stopped is stopped, and nobody is told anything."""
-        self.is_abandoned = True
-        self._answer_client = _tell_nobody
-        self._stop()
-
-    def _on_end(self, end: Reply | StoreError) -> None:
-        around, outcome = self.gateway.surroundings, end.info.code if isinstance(end, StoreError) else COMMITTED
-        around.counts.finished(self._kind, outcome, (around.world.clock_us() - self._begun_us) / 1e6)
-        self._answer_client(end)
+            raise BadRequest(f"{which} {words}", sqlstate="25006")
+        return needs_locks
 
     # -- reading
 
-    def _read(self) -> None:
-        def then(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
-            if stale >= 0:
-                self.gateway.replan(self, stale)
-            elif error is not None:
-                self.fail(error)
-            else:
-                self.gateway.surroundings.counts.add(activity.READ)
-                self._answer("", 0, ts, rows)
-
-        request, self._kind = self.request, "read"
+    async def _read(self) -> Reply:
+        request, gateway, self.kind = self.request, self._gateway, "read"
         wanted = Wanted(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
-        self.gateway.reads.begin(
-            parts_of(self._bounds), self.deadline, self._as_of, then, self.is_doing, wanted, self.user
-        )
+        ts, rows = await gateway.reads.read(parts_of(self.bounds), self._deadline, self._as_of, wanted, self.user)
+        self._around.counts.add(activity.READ)
+        results = await gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
+        return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(rows), results=results, ts=ts)
 
-    def _plan_as_of_then(self, as_of: AsOf, error: StoreError) -> None:
-        """It does not fit the tables that are there now. One that was dropped since may have had the name then."""
-
-        def drawn() -> None:
+    async def _read_dropped_tables(self, as_of: AsOf, failure: StoreError) -> Reply:
+        """A read of the past failed with today's tables. Tries the tables that had those names at that time."""
+        attempts, catalog = self._gateway.attempts, self._gateway.catalog
+        if not 0 < as_of.ts <= attempts.heard:
+            await attempts.draw(self._deadline)
+        try:
+            past = as_of.at(attempts.heard)
+        except BadRequest:
+            raise failure from None
+        self._as_of = replace(as_of, ts=past)
+        if catalog.dropped_since(past):
             try:
-                self.past = as_of.at(self.gateway.heard)
-            except BadRequest:
-                self._on_end(error)
-                return
-            self._as_of = replace(as_of, ts=self.past)
-            if self.gateway.catalog.dropped_since(self.past):
-                self.gateway.plan(self, is_confirmed=True)
-            else:
-                self.fail(error)
-
-        if 0 < as_of.ts <= self.gateway.heard:
-            drawn()
-        else:
-            self.gateway.when_fresh(self.deadline, self._on_end, drawn)
+                reply = await self._execute(past)
+                assert isinstance(reply, Reply), "a read of the past has no key"
+                return reply
+            except StoreError as error:
+                failure = error
+        if failure.info.sqlstate == UNDEFINED_TABLE and past < catalog.kept_from:
+            words = f"{failure} now, and what tables there were as of {self.request.as_of} is not kept"
+            raise SnapshotTooOld(words, sqlstate=UNDEFINED_TABLE, statement=failure.info.statement)
+        raise failure
 
     # -- writing
 
-    def _attempt(self) -> None:
-        if self.is_abandoned:
-            return
-        parts = parts_of(self._bounds)
-        around = self.gateway.surroundings
-        home, deadline = next(iter(parts)) if len(parts) == 1 else HOME, self.deadline
+    async def _write(self) -> Reply | KeyRecord:
+        """Makes attempts until one ends for good. Returns the key's record if an earlier request has the key."""
+        if not self._gateway.attempts.has_recent_timestamp():
+            await self._gateway.attempts.draw(self._deadline)
+        while True:
+            end = await self._attempt()
+            if isinstance(end, Committed):
+                return await self._reply(end)
+            if isinstance(end, Taken):
+                return end.bound
+            if not isinstance(end, Aborted) or not self._may_retry(end.refusal):
+                raise await self._error(end)
+            if end.refusal.cause == STALE:
+                raise StalePlan(end.refusal.version)
+            await self._date(self._deadline)
+
+    async def _attempt(self) -> End:
+        """Runs the commit protocol once, under a new id (nodes/core/txn/attempt.py)."""
+        if self._cancelled is not None:
+            raise self._cancelled
+        attempts, around, parts = self._gateway.attempts, self._around, parts_of(self.bounds)
+        home, deadline = next(iter(parts)) if len(parts) == 1 else HOME, self._deadline
         if self._keyed is not None:
             home = ids.key_home(self._keyed.key, around.coordinators)
-            deadline = around.now + int((self.deadline - around.now) * KEYED_SHARE)
-        self.attempts += 1
-        self._made = None
-        self._txn = txn = self.gateway.mint(home, self.user)
-        self._text = ids.to_text(txn)
-        self.age = self.age or ages.undated(txn)
-        self._record = around.trace.begin(txn, self.attempts, list(parts), self.request.statements, self._record)
-        if self._named:
-            try:
-                self._on_named(self._text)
-            except StoreError as error:
-                self.fail(error)
-                return
-        attempt = Attempt(txn, self.age, parts, deadline, around, self._accept, self._on_over)
-        self.is_doing(attempt.abandon)
-        self.gateway.begin_attempt(attempt)
+            deadline = around.now + int((deadline - around.now) * KEYED_SHARE)
+        self._txn = txn = attempts.mint(home, self.user)
+        self.id, self._results = ids.to_text(txn), None
+        self._age = self._age or ages.undated(txn)
+        number = 1 if self._record is None else self._record.attempt + 1
+        self._record = record = around.trace.begin(txn, number, list(parts), self.request.statements, self._record)
+        if self._on_named is not None:
+            self._on_named(self.id)
+        ended: Future[End] = Future()
+        attempts.begin(Attempt(txn, self._age, parts, deadline, around, accept=self._on_votes, then=ended.resolve))
+        end = await ended
+        self._age = attempts.running.pop(txn).age
+        if self._checking is not None and not isinstance(end, Committed):
+            self._checking.cancel(Unavailable("the attempt has ended"))  # its rows must not reach the next attempt
+        self._note(record, end)
+        return end
 
-    def _accept(self, rows: Rows, then: Callable[[Refused | KeyBinding | None], None]) -> None:
-        """What is wrong is found before the commit is asked for. `then` gets what the key is bound with."""
+    def _on_votes(self, rows: Rows, then: Callable[[Any], None]) -> None:
+        self._checking = Task(self._check(rows), then)
 
-        def merged(results: Results | StoreError) -> None:
-            try:
-                if isinstance(results, StoreError):
-                    raise results
-                self._made = results
-                then(None if self._keyed is None else self._keyed.binding(sorted(rows), results))
-            except StoreError as error:
-                then(Refused(self._txn, HOME, FAILED, error=error.info))
+    async def _check(self, rows: Rows) -> Refused | KeyBinding | None:
+        """All shards have prepared. Returns a reason not to commit, or else what the commit binds to the key."""
+        if outdated := self._gateway.attempts.refuse_outdated(self._txn):
+            return outdated
+        try:
+            self._results = results = await self._gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
+        except StoreError as error:
+            return Refused(self._txn, HOME, FAILED, error=error.info)
+        return None if self._keyed is None else self._keyed.binding(sorted(rows), results)
 
-        if outdated := self.gateway.refuse_outdated(self._txn):
-            then(outdated)
-        else:
-            self._merge(rows, merged)
-
-    def _merge(self, rows: Rows, then: Callable[[Results | StoreError], None]) -> None:
-        """An attempt that is under way can still be abandoned as a whole meanwhile."""
-        doing = self.is_doing if not self._txn else lambda stop: None
-        self.gateway.statements.merge(self._bounds, rows, self.user, self.deadline, then, doing)
-
-    def _on_over(self, end: Any) -> None:
-        self._stop = _do_nothing  # and the attempt, which knows this request, can be freed
-        self.age = self.gateway.attempts[self._txn].age
-        self.gateway.end_attempt(self._txn)
-        self._keep(end)
-        if isinstance(end, Committed):
-            self._answer(self._text, end.commit_ts, self._not_below_token(end.seen_ts), end.rows)
-        elif isinstance(end, Aborted):
-            self._on_aborted(end.refusal)
-        elif isinstance(end, Taken):
-            self._on_record(end.bound)
-        elif isinstance(end, Unknown):
-            self._fail(OutcomeUnknown(f"{end.why}: ask for the fate of the transaction, or fence it"))
-        else:
-            self._fail(unsent(end.silent, self.gateway.surroundings.silence_of))
-
-    def _keep(self, end: Any) -> None:
-        """For the trace and the counts: how this attempt ended."""
-        around = self.gateway.surroundings
-        assert self._record is not None, "an attempt has its record"
+    def _note(self, record: Record, end: End) -> None:
+        """Records the end of an attempt for its trace, its fate and the counters."""
+        attempts, around = self._gateway.attempts, self._around
         if isinstance(end, Committed):
             around.counts.add(activity.COMMITTED)
-            around.trace.end(self._record, COMMITTED, end.commit_ts)
+            around.trace.end(record, COMMITTED, end.commit_ts)
             if not end.commit_ts:
-                self.gateway.note_end(self._txn, COMMITTED, CHANGED_NOTHING)
+                attempts.note_end(record.txn, COMMITTED, CHANGED_NOTHING)
         elif isinstance(end, Unknown):
-            around.trace.end(self._record, UNDECIDED, code=OutcomeUnknown.code, cause=end.why)
+            around.trace.end(record, UNDECIDED, code=OutcomeUnknown.code, cause=end.why)
         else:
-            cause, info = self._ended_by(end)
+            code, words, cause = "aborted", "an earlier request under the same key has its outcome", KEY_TAKEN
+            if not isinstance(end, Taken):
+                error, cause = attempts.failure(end)
+                code, words = error.info.code, error.info.message
             around.counts.abort(cause)
-            around.trace.end(self._record, ABORTED, code=info.code, cause=info.message)
-            self.gateway.note_end(self._txn, ABORTED, info.message)
+            around.trace.end(record, ABORTED, code=code, cause=words)
+            attempts.note_end(record.txn, ABORTED, words)
 
-    def _ended_by(self, end: Aborted | Taken | Unsent) -> tuple[str, ErrorInfo]:
-        """(what it is counted as, the words)"""
-        if isinstance(end, Taken):
-            words = "an earlier request under the same key has its outcome: that was told"
-            return KEY_TAKEN, ErrorInfo("aborted", words)
-        if isinstance(end, Aborted):
-            return cause_of(end.refusal), error_of(end.refusal, self.gateway.catalog.table_of).info
-        return UNANSWERED, unsent(end.silent, self.gateway.surroundings.silence_of).info
+    def _may_retry(self, refusal: Refused) -> bool:
+        is_passing = refusal.cause in (STALE, WOUNDED, TOO_LATE, ENDED) and not is_fenced(refusal)
+        return is_passing and self._on_named is None and self._around.now < self._deadline
 
-    def _on_aborted(self, refusal: Refused) -> None:
-        may_retry = not self._named and self.gateway.surroundings.now < self.deadline
-        if refusal.cause == STALE and may_retry:
-            self.gateway.replan(self, refusal.version)
-        elif may_retry and refusal.cause in (WOUNDED, TOO_LATE, ENDED) and not is_fenced(refusal):
-            self._date(self.deadline, self.fail, self._attempt)
-        else:
-            self._fail(error_of(refusal, self.gateway.catalog.table_of))
-
-    def _date(self, deadline: int, fail: Callable[[StoreError], None], then: Callable[[], None]) -> None:
-        """Whoever tries it again needs a date: undated, it would lose to all that began meanwhile."""
-
-        def drawn() -> None:
-            self.age = ages.dated(self.gateway.heard, self._txn)
-            then()
-
-        if ages.is_dated(self.age):
-            then()
-        else:
-            self.gateway.when_fresh(deadline, fail, drawn)
+    async def _date(self, deadline: int) -> None:
+        """Gives the request an age. Without one, a retry would lose to every transaction that began meanwhile."""
+        if not ages.is_dated(self._age):
+            await self._gateway.attempts.draw(deadline)
+            self._age = ages.dated(self._gateway.attempts.heard, self._txn)
 
     # -- answering
 
-    def _answer(self, txn: str, commit_ts: int, ts: int, rows: Rows) -> None:
-        def merged(results: Results | StoreError) -> None:
-            is_lost = isinstance(results, StoreError)
-            if isinstance(results, StoreError) and not txn:
-                self._on_end(results)
-                return
-            # What is committed stays so, whatever is wrong with its results.
-            found = [] if isinstance(results, StoreError) else results
-            self._on_end(Reply(txn, COMMITTED, commit_ts, self.attempts, sorted(rows), found, ts, results_lost=is_lost))
+    async def _reply(self, end: Committed) -> Reply:
+        assert self._record is not None, "a commit has its attempt"
+        ts = max(end.seen_ts, self.request.session_token)  # a session token never goes back
+        reply = Reply(self.id, COMMITTED, end.commit_ts, self._record.attempt, sorted(end.rows), results=[], ts=ts)
+        try:
+            if self._results is None:
+                self._results = await self._gateway.statements.merge(self.bounds, end.rows, self.user, self._deadline)
+            reply.results = self._results
+        except StoreError:
+            reply.results_lost = True  # the commit stands, whatever is wrong with its results
+        return reply
 
-        if self._made is None:
-            self._merge(rows, merged)
-        else:
-            merged(self._made)
+    async def _error(self, end: Aborted | Unknown | Unsent) -> StoreError:
+        """Returns the error of the last attempt. A retryable one carries the age, if the oracle answers soon."""
+        error = self._gateway.attempts.failure(end)[0]
+        if self._cancelled is not None and error.info.outcome == DID_NOT_HAPPEN:
+            error = self._cancelled
+        error.info.transaction = error.info.transaction or self.id
+        if error.info.retryable and error.info.outcome == DID_NOT_HAPPEN:
+            try:
+                await self._date(min(self._deadline, self._around.now + DATE_TICKS))
+            except Unavailable:
+                return error
+            error.info.detail = {**error.info.detail, "age": self._age.hex()}
+        return error
 
-    def _not_below_token(self, ts: int) -> int:
-        """Of what was to write and did not, and of a repeat, `ts` may be lower: a token never goes back. That of a read
-        is the one that it read at, and never lower."""
-        return max(ts, self.request.session_token)
+    async def _find_earlier(self, key: Keyed, failure: StoreError) -> KeyRecord:
+        """This request failed, but an earlier one may have committed under its key. Raises `failure` if none has."""
+        if failure.info.outcome != DID_NOT_HAPPEN:
+            failure.info.transaction = key.text
+            raise failure
+        answer: Future[KeyKnown] = Future()
+        self._gateway.inquiries.ask_key(key.key, fence=False, since=0, deadline=self._deadline, then=answer.resolve)
+        known = await answer
+        if known.record is None:
+            failure.info.detail = {**failure.info.detail, "known_since": known.known_since}
+            raise failure
+        return known.record
 
-    def _fail(self, error: StoreError) -> None:
-        info: ErrorInfo = error.info
-        info.transaction = info.transaction or self._text
-        if not info.retryable or info.outcome != DID_NOT_HAPPEN:
-            self.fail(error)
-            return
-
-        def tell() -> None:
-            info.detail = {**info.detail, "age": self.age.hex()}
-            self.fail(error)
-
-        # Without a date in time its client is told no age, and begins anew.
-        soon = min(self.deadline, self.gateway.surroundings.now + DATE_TICKS)
-        self._date(soon, lambda _: self.fail(error), tell)
-
-    def fail(self, error: StoreError) -> None:
-        """Ended without a commit, perhaps before an attempt began (planning, the catalog). The home of a key is asked
-        first, unless the outcome is not known anyway: an earlier request may have been committed under it."""
-        if self._as_of is not None and not self.past and not error.info.retryable:
-            self._plan_as_of_then(self._as_of, error)
-            return
-        if error.info.sqlstate == UNDEFINED_TABLE and 0 < self.past < self.gateway.catalog.kept_from:
-            words = f"{error} now, and what tables there were as of {self.request.as_of} is not kept"
-            error = SnapshotTooOld(words, sqlstate=UNDEFINED_TABLE, statement=error.info.statement)
-        if self._keyed is None:
-            self._on_end(error)
-        elif error.info.outcome != DID_NOT_HAPPEN:
-            error.info.transaction = self._keyed.text
-            self._on_end(error)
-        else:
-            after = partial(self._after_refusal, error)
-            self.gateway.inquiries.ask_key(self._keyed.key, False, 0, self.deadline, after)
-
-    def _after_refusal(self, refusal: StoreError, known: KeyKnown | None, error: StoreError | None) -> None:
-        if known is None:
-            self._on_end(error or refusal)
-        elif known.record is None:
-            refusal.info.detail = {**refusal.info.detail, "known_since": known.known_since}
-            self._on_end(refusal)
-        else:
-            self._on_record(known.record)
-
-    def _on_record(self, record: KeyRecord) -> None:
+    def _repeat(self, record: KeyRecord) -> Reply:
+        """Answers with the outcome that the key already has."""
         assert self._keyed is not None, "only a keyed request meets a record of its key"
         answer = self._keyed.answer(record)
-        if isinstance(answer, Reply):
-            answer.ts = self._not_below_token(answer.ts)
-        self._on_end(answer)
+        if isinstance(answer, StoreError):
+            raise answer
+        answer.ts = max(answer.ts, self.request.session_token)
+        return answer
 
 
 def _past(request: Request) -> AsOf | None:
-    """BadRequest for an `as_of` that is none, or beside a `max_staleness_ms`."""
+    """Parses `as_of`. Raises BadRequest if it is malformed or comes with `max_staleness_ms`."""
     as_of = parse(request.as_of)
     if as_of is not None and request.max_staleness_ms:
         words = "as_of names the past, and max_staleness_ms leaves it open: leave one of them out; nothing happened"
         raise BadRequest(words, sqlstate="22023")
     return as_of and replace(as_of, session_token=request.session_token)
-
-
-def _do_nothing() -> None:
-    """There is nothing to give up."""
-
-
-def _tell_nobody(end: Reply | StoreError) -> None:
-    """The client has gone."""

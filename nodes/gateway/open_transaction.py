@@ -1,288 +1,236 @@
-"""One interactive transaction at its gateway: what its client asked last, its savepoints, and how it ends."""
+"""One interactive transaction at its gateway: its statements, its savepoints and its end. Start reading at `_do`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nodes import ids
 from nodes.core.txn.attempt import Aborted, Attempt, Committed, Last, Unknown, Unsent
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.messages import Held, Refused
+from nodes.core.txn.messages import Held
 from nodes.core.txn.session import OVER, Rows, Session
-from nodes.errors import (
-    DID_NOT_HAPPEN,
-    BadRequest,
-    NotSupported,
-    OutcomeUnknown,
-    StoreError,
-    TransactionAborted,
-)
-from nodes.gateway.one_shot import HOME
+from nodes.errors import DID_NOT_HAPPEN, BadRequest, NotSupported, StoreError, TransactionAborted
+from nodes.gateway.attempts import HOME
 from nodes.gateway.questions import deadline_after
-from nodes.gateway.refusals import IDLE, ROLLED_BACK, UNANSWERED, cause_of, error_of, is_fenced
-from nodes.gateway.statements import parts_of, unsent
+from nodes.gateway.refusals import IDLE, ROLLED_BACK
+from nodes.gateway.statements import parts_of
+from nodes.gateway.tasks import Future, Task
 from nodes.reports import activity
-from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results
-from nodes.sql.bound import Bound, Prepared
+from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results, Statement
+from nodes.sql.bound import Bound
 from nodes.sql.schema import CATALOG_TABLE
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
 
 if TYPE_CHECKING:
-    from nodes.gateway.gateway import Gateway
+    from nodes.gateway.sessions import Sessions
 
 MAX_SAVEPOINTS = 100
-
 End = Reply | Results | StoreError
 Answer = Callable[[End], None]
 
 
 class OpenTransaction:
-    """`on_end(end)` once, with what its client is told who asks for more. `seq`: the number of what was asked last."""
+    """Runs one call of its client at a time. `seq` and `verb` belong to the last call that the client numbered."""
 
-    def __init__(self, gateway: Gateway, txn: bytes, age: bytes, on_end: Callable[[Reply | StoreError], None]) -> None:
-        around = gateway.surroundings
-        self.gateway = gateway
-        self.txn, self.text, self.age, self.user = txn, ids.to_text(txn), age, ids.owner_of(txn)
-        self.session = Session(txn, age, HOME, around, self._lose)
+    def __init__(self, sessions: Sessions, txn: bytes, age: bytes) -> None:
+        self._sessions = sessions
+        self._around = around = sessions.surroundings
+        self.txn, self.id, self.age, self.user = txn, ids.to_text(txn), age, ids.owner_of(txn)
+        self.session = Session(txn, age, HOME, around, on_lost=lambda refusal: self._on_outcome(Aborted(refusal)))
+        self.record = around.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
         self.begun_at = self.used_at = around.now
-        self.seq, self.verb = 0, RUN  # of what was numbered last
+        self.seq, self.verb = 0, RUN
         self.is_busy = self.is_over = False
-        self._attempt: Attempt | None = None  # to commit it
-        self._on_end = on_end
-        self._is_failed = False
-        self._answer: End | None = None  # to what was numbered last
-        self._is_numbered = False
-        self._now_us = around.clock_ms() * 1000  # as in PostgreSQL, one for all its statements
+        self._is_failed = self._is_numbered = False
+        self._now_us = around.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
+        self._task: Task | None = None
+        self._last_answer: End | None = None
         self._waiting: list[Answer] = []
-        self._stop: Callable[[], None] = lambda: None
-        self._record = around.trace.begin(txn, 1, [], [], None)
 
-    # -- what is asked
+    # -- calls of the client
 
     @property
     def may_roll_back(self) -> bool:
-        """Its commit is not proposed, and will not be; nor has anybody been told that it only read."""
-        attempt = self._attempt
+        """True until its commit may be proposed or, if it only read, reported."""
+        attempt = self._sessions.attempts.running.get(self.txn)
         return self.session.state != OVER if attempt is None else attempt.may_be_withdrawn
 
-    def do(self, message: Within, then: Answer) -> None:
-        if self.is_busy:  # a step takes too long for its client, who rolls back
-            self._told(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
+    def call(self, message: Within, then: Answer) -> None:
+        if self.is_busy:  # the client rolls back because a statement takes too long
+            self._answer(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
         self.is_busy, self._is_numbered, self._waiting = True, message.seq > 0, [then]
         if message.seq:
-            self.seq, self.verb, self._answer = message.seq, message.verb, None
-        deadline = deadline_after(self.gateway.surroundings.now, message.timeout_ms)
+            self.seq, self.verb, self._last_answer = message.seq, message.verb, None
         try:
-            if message.verb == RUN:
-                self._run(message, deadline)
-            elif message.verb == COMMIT:
-                self._commit(deadline)
-            elif message.verb == ROLLBACK:
-                self._roll_back(TransactionAborted("it was rolled back", transaction=self.text), [])
-            elif message.verb == SAVE:
-                self._save(message.name)
-            elif message.verb == BACK_TO:
-                self._back_to(message.name)
-            else:
-                raise BadRequest(f"{message.verb} is nothing that can be asked in a transaction")
+            self._do(message, deadline_after(self._around.now, message.timeout_ms))
         except StoreError as error:
-            self._told(error)
+            self._answer(error)
 
-    def again(self, then: Answer) -> None:
-        """The same is asked once more, for its answer was lost or is not there yet."""
-        if self._answer is not None:
-            then(self._answer)
+    def call_again(self, then: Answer) -> None:
+        """Answers a repeat of the last numbered call, without running it again."""
+        if self._last_answer is not None:
+            then(self._last_answer)
         else:
             self._waiting.append(then)
 
-    def _told(self, answer: End) -> None:
+    def _do(self, message: Within, deadline: int) -> None:
+        if message.verb == RUN:
+            self._refuse_if_failed("go back to a savepoint, or roll back")
+            self._sessions.admit(Request(message.statements, message.timeout_ms))
+            self.record.add_statements(message.statements)
+            self._task = Task(self._run(message.statements, deadline), self._on_ran)
+        elif message.verb == COMMIT:
+            self._commit(deadline)
+        elif message.verb == ROLLBACK:
+            self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, answer=[])
+        elif message.verb == SAVE:
+            self._save(message.name)
+        elif message.verb == BACK_TO:
+            self._back_to(message.name)
+        else:
+            raise BadRequest(f"{message.verb} is nothing that can be asked in a transaction")
+
+    def _refuse_if_failed(self, advice: str) -> None:
+        if self._is_failed:
+            raise TransactionAborted(f"a statement of the transaction failed: {advice}", sqlstate="25P02")
+
+    def _answer(self, answer: End) -> None:
         if isinstance(answer, StoreError):
-            answer.info.transaction = answer.info.transaction or self.text
+            answer.info.transaction = answer.info.transaction or self.id
         self.is_busy = False
         if self._is_numbered:
-            self._answer, self._is_numbered = answer, False
-        self.used_at = self.gateway.surroundings.now
+            self._last_answer, self._is_numbered = answer, False
+        self.used_at = self._around.now
         waiting, self._waiting = self._waiting, []
         for then in waiting:
             then(answer)
 
     # -- statements
 
-    def _run(self, message: Within, deadline: int) -> None:
-        if self._is_failed:
-            words = "a statement of the transaction failed: go back to a savepoint, or roll back"
-            raise TransactionAborted(words, sqlstate="25P02")
-        request = Request(message.statements, message.timeout_ms)
-        self.gateway.check(request)
-        self._record.add_statements(message.statements)
-        self._plan(request, deadline, False)
+    async def _run(self, texts: list[Statement], deadline: int) -> Results:
+        """Plans and runs the statements, and does so again if a table has changed in between."""
+        statements = self._sessions.statements
+        while True:
+            bounds = await statements.plan(texts, self._now_us, self.user, deadline)
+            _refuse_catalog_locks(bounds)
+            rows, refusal = await self._ask_shards(bounds, deadline)
+            if refusal is None:
+                return await statements.merge(bounds, rows, self.user, deadline)
+            if refusal.version < 0 and refusal.error is not None:
+                raise StoreError.of(refusal.error)
+            await statements.catch_up(refusal.version, deadline)
 
-    def _plan(self, request: Request, deadline: int, is_confirmed: bool) -> None:
-        """What fails here is a statement that fails."""
-
-        def prepared(found: Prepared) -> None:
-            if found.error is None:
-                self._ask_shards(request, deadline, found.bounds)
-            elif is_confirmed or not found.may_be_stale:
-                self._fail(StoreError.of(found.error))
-            else:
-                self.gateway.confirm_catalog(deadline, self._fail, lambda: self._plan(request, deadline, True))
-
-        self.gateway.statements.prepare(request.statements, self._now_us, self.user, deadline, prepared, self._is_doing)
-
-    def _ask_shards(self, request: Request, deadline: int, bounds: list[Bound]) -> None:
-        if any(bound.kind == "ddl" for bound in bounds):
-            self._fail(NotSupported("a definition of tables within an interactive transaction", sqlstate="0A000"))
-            return
-        if told := [number for number, bound in enumerate(bounds) if _locks_catalog(bound)]:
-            words = (
-                "a read of txstore_tables within an interactive transaction, for nobody could define a table meanwhile"
-            )
-            self._fail(NotSupported(f"{words}: ask in a request of its own", sqlstate="0A000", statement=told[0]))
-            return
-
-        def then(rows: Rows, held: Held | None) -> None:
-            self._on_rows(request, deadline, bounds, rows, held)
-
+    def _ask_shards(self, bounds: list[Bound], deadline: int) -> Future[tuple[Rows, Held | None]]:
+        answer: Future[tuple[Rows, Held | None]] = Future()
+        answer.stops.append(self.session.roll_back)
         if not self.is_over:
-            self.session.run(parts_of(bounds), deadline, then)
-            if len(self.session.shards) != len(self._record.shards):  # none is ever taken away
-                self._record.shards = sorted(self.session.shards)
+            self.session.run(parts_of(bounds), deadline, lambda rows, refusal: answer.resolve((rows, refusal)))
+            self.record.shards = sorted(self.session.shards)
+        return answer
 
-    def _on_rows(self, request: Request, deadline: int, bounds: list[Bound], rows: Rows, held: Held | None) -> None:
-        def merged(results: Results | StoreError) -> None:
-            if isinstance(results, StoreError):
-                self._fail(results)
-            elif not self.is_over:
-                self.session.keep()
-                self._told(results)
-
-        if held is not None and held.version >= 0:
-            self.gateway.plan_anew(held.version, deadline, self._fail, lambda: self._plan(request, deadline, True))
-        elif held is not None and held.error is not None:
-            self._fail(StoreError.of(held.error))
+    def _on_ran(self, results: Results | StoreError) -> None:
+        """Keeps what the statements did, or reports that they failed and changed nothing."""
+        if self.is_over:
+            return
+        if isinstance(results, StoreError):
+            self._is_failed, results.info.retryable = True, False
         else:
-            self.gateway.statements.merge(bounds, rows, self.user, deadline, merged, self._is_doing)
-
-    def _is_doing(self, stop: Callable[[], None]) -> None:
-        self._stop = stop
-
-    def _fail(self, error: StoreError) -> None:
-        """Of a statement: it left nothing."""
-        if not self.is_over:
-            self._is_failed = True
-            error.info.retryable = False
-            self._told(error)
+            self.session.keep()
+        self._answer(results)
 
     # -- savepoints
 
     def _save(self, name: str) -> None:
-        if self._is_failed:
-            raise TransactionAborted("a statement of the transaction failed: no savepoint is made", sqlstate="25P02")
+        self._refuse_if_failed("no savepoint is made")
         if not name or len(name) > 63:
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
         if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
         self.session.save(name)
-        self._told([])
+        self._answer([])
 
     def _back_to(self, name: str) -> None:
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
         self.session.back_to(name)
         self._is_failed = False
-        self._told([])
+        self._answer([])
 
     # -- the end
 
     def _commit(self, deadline: int) -> None:
         if self._is_failed:
             words = "a statement of the transaction failed, so it was rolled back"
-            self._roll_back(TransactionAborted(words, sqlstate="25P02"), None)
+            self._roll_back(TransactionAborted(words, sqlstate="25P02"), ROLLED_BACK)
             return
-        shards = self.session.end()
+        attempts, shards = self._sessions.attempts, self.session.end()
         if not shards:
-            self._over(Reply(self.text, COMMITTED, 0, 1, [], []), COMMITTED)
+            self._end(Reply(self.id, COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
             return
-        last = {shard: Last(asked.number + 1, asked.keep, asked.term) for shard, asked in shards.items()}
-        parts: dict[str, list[Any]] = {shard: [] for shard in shards}
-        around = self.gateway.surroundings
-        only_read = not self.session.may_have_written
-
-        def accept(rows: dict[str, list[Any]], then: Callable[[Refused | None], None]) -> None:
-            then(self.gateway.refuse_outdated(self.txn))
-
-        attempt = self._attempt = Attempt(
-            self.txn, self.age, parts, deadline, around, accept, self._on_attempt, last, only_read
+        attempt = Attempt(
+            self.txn,
+            self.age,
+            parts={shard: [] for shard in shards},
+            deadline=deadline,
+            sender=self._around,
+            accept=lambda rows, then: then(attempts.refuse_outdated(self.txn)),
+            then=self._on_outcome,
+            last={shard: Last(asked.number + 1, asked.keep, asked.term) for shard, asked in shards.items()},
+            only_read=not self.session.may_have_written,
         )
-        self.gateway.begin_attempt(attempt)
+        attempts.begin(attempt)
 
-    def _on_attempt(self, end: Any) -> None:
-        gateway = self.gateway
-        gateway.end_attempt(self.txn)
+    def _on_outcome(self, end: Committed | Aborted | Unknown | Unsent) -> None:
         if isinstance(end, Committed):
-            gateway.surroundings.counts.add(activity.COMMITTED)
-            reply = Reply(self.text, COMMITTED, end.commit_ts, 1, self._record.shards, [], end.seen_ts)
-            self._over(reply, COMMITTED, end.commit_ts)
-        elif isinstance(end, Unknown):
-            self._over(OutcomeUnknown(f"{end.why}: ask for the fate of the transaction, or fence it"), UNDECIDED)
-        elif isinstance(end, Aborted):
-            self._lose(end.refusal)
-        else:
-            assert isinstance(end, Unsent), "an attempt without a key ends in one of these"
-            error = unsent(end.silent, gateway.surroundings.silence_of)
-            self._over(self._with_age(error), ABORTED, cause=UNANSWERED)
-
-    def _lose(self, refusal: Refused) -> None:
-        """A shard, or its home, ended it."""
-        error = error_of(refusal, self.gateway.catalog.table_of)
-        told = error if is_fenced(refusal) else self._with_age(error)
-        self._over(told, ABORTED, cause=cause_of(refusal))
+            self._around.counts.add(activity.COMMITTED)
+            self._end(Reply(self.id, COMMITTED, end.commit_ts, 1, self.record.shards, results=[], ts=end.seen_ts))
+            return
+        error, cause = self._sessions.attempts.failure(end)
+        if error.info.outcome == DID_NOT_HAPPEN and cause != FENCED:  # a retry with this age keeps its priority
+            error.info.detail = {**error.info.detail, "age": self.age.hex()}
+        self._end(error, cause)
 
     def expire(self, why: str) -> None:
-        assert self.may_roll_back, "who commits has a deadline of its own"
-        self._roll_back(TransactionAborted(f"the transaction was rolled back: {why}", sqlstate="25P03"), None, IDLE)
+        assert self.may_roll_back, "a commit has a deadline of its own"
+        self._roll_back(TransactionAborted(f"the transaction was rolled back: {why}", sqlstate="25P03"), IDLE)
 
     def end_fenced(self) -> None:
-        assert self.may_roll_back, "what commits hears it from its home"
+        assert self.may_roll_back, "a commit learns of a fence from its home"
         words = "the transaction was fenced while it was open: it is rolled back and will never be committed"
-        self._roll_back(TransactionAborted(words), None, FENCED)
+        self._roll_back(TransactionAborted(words), FENCED)
 
-    def _roll_back(self, end: StoreError, answer: Results | None, cause: str = ROLLED_BACK) -> None:
-        """`answer` None: what was asked is told the end, too."""
-        if self._attempt is not None:
-            self._attempt.withdraw()
-            self.gateway.end_attempt(self.txn)
+    def _roll_back(self, end: StoreError, cause: str, answer: Results | None = None) -> None:
+        if (attempt := self._sessions.attempts.running.get(self.txn)) is not None:
+            attempt.withdraw()
         self.session.roll_back()
-        self._over(end, ABORTED, answer=answer, cause=cause)
+        self._end(end, cause, answer)
 
-    def _with_age(self, error: StoreError) -> StoreError:
-        """It did not happen; who begins anew with its age keeps its place."""
-        info = error.info
-        if info.outcome == DID_NOT_HAPPEN:
-            info.detail = {**info.detail, "age": self.age.hex()}
-        return error
-
-    def _over(
-        self, end: Reply | StoreError, state: str, commit_ts: int = 0, answer: End | None = None, cause: str = ""
-    ) -> None:
-        """`cause`: of an abort."""
+    def _end(self, end: Reply | StoreError, cause: str = "", answer: Results | None = None) -> None:
+        """An abort has a `cause`. The current call gets `answer` if there is one, and all other calls get `end`."""
         self.is_over = True
-        self._stop()
-        if isinstance(end, StoreError):
-            end.info.transaction = end.info.transaction or self.text
-        if state == ABORTED:
-            self.gateway.surroundings.counts.abort(cause)
-        info = end.info if isinstance(end, StoreError) else None
-        words = (info.code, info.message) if info is not None else ("", "")
-        self.gateway.surroundings.trace.end(self._record, state, commit_ts, *words)
-        seconds = (self._record.ended_us - self._record.begun_us) / 1e6
-        self.gateway.surroundings.counts.finished("interactive", words[0] or COMMITTED, seconds)
-        self._on_end(end)
-        self._told(end if answer is None else answer)
+        self._sessions.attempts.running.pop(self.txn, None)
+        if isinstance(end, Reply):
+            self._around.trace.end(self.record, COMMITTED, end.commit_ts)
+        else:
+            info = end.info
+            info.transaction = info.transaction or self.id
+            self._around.trace.end(self.record, ABORTED if cause else UNDECIDED, code=info.code, cause=info.message)
+            if self._task is not None:
+                self._task.cancel(end)
+        if cause:
+            self._around.counts.abort(cause)
+        seconds = (self.record.ended_us - self.record.begun_us) / 1e6
+        self._around.counts.finished("interactive", self.record.code or COMMITTED, seconds)
+        self._sessions.on_ended(self.txn, end)
+        self._answer(end if answer is None else answer)
 
 
-def _locks_catalog(bound: Bound) -> bool:
-    on_s0 = bound.fragments.get(0)
-    return on_s0 is not None and any(lock.table == CATALOG_TABLE for lock in on_s0.locks)
+def _refuse_catalog_locks(bounds: list[Bound]) -> None:
+    """A lock on the catalog would block all changes of tables for as long as the transaction is open."""
+    if any(bound.kind == "ddl" for bound in bounds):
+        raise NotSupported("a definition of tables within an interactive transaction")
+    for number, bound in enumerate(bounds):
+        if 0 in bound.fragments and any(lock.table == CATALOG_TABLE for lock in bound.fragments[0].locks):
+            words = "a read of txstore_tables within an interactive transaction, because it would block all DDL"
+            raise NotSupported(f"{words}: ask in a request of its own", statement=number)

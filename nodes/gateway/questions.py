@@ -86,20 +86,10 @@ class Question(ABC):
         return Unavailable(f"no answer by the deadline: {self._surroundings.silence_of(self.group)}; ask again")
 
 
-class CatalogQuestion(Question):
-    """The catalog version of `s0` now; answers with an integer."""
+class FreshCatalog(Question):
+    """Asks `s0` for its catalog version, and ends when `when(version, then)` reports that this node has it."""
 
     answered_by = CatalogIs
-
-    def __init__(self, surroundings: Surroundings, number: int, deadline: int, then: Then) -> None:
-        super().__init__(surroundings, "s0", AskCatalog(number, surroundings.node), deadline, then)
-
-    def on_answer(self, message: CatalogIs) -> None:
-        self.end(message.version, None)
-
-
-class FreshCatalog(CatalogQuestion):
-    """Ends when `when(version, then)`, the catalog here, has the version that `s0` named."""
 
     def __init__(
         self,
@@ -111,7 +101,7 @@ class FreshCatalog(CatalogQuestion):
     ) -> None:
         self._when = when
         self._is_answered = False
-        super().__init__(surroundings, number, deadline, then)
+        super().__init__(surroundings, "s0", AskCatalog(number, surroundings.node), deadline, then)
 
     def on_answer(self, message: CatalogIs) -> None:
         if not self._is_answered:

@@ -14,10 +14,12 @@ from nodes.errors import StoreError
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.follower_reads import Closed, ClosedTimestamps, FollowerRead, Wanted
 from nodes.gateway.snapshot import Rows, SnapshotRun
-from nodes.gateway.statements import Doing
+from nodes.gateway.statements import StalePlan
 from nodes.gateway.surroundings import Surroundings
+from nodes.gateway.tasks import Future, Stop
 from nodes.sql.schema import Fragment
 
+Doing = Callable[[Stop], None]  # receives the function that stops a read
 Parts = dict[str, list[Fragment]]
 Then = Callable[[int, Rows, StoreError | None, int], None]
 
@@ -43,6 +45,19 @@ class Reads:
             SnapshotRefused: self._on_refused,
             ClosedIs: lambda sender, message: self._closed.on_closed(message),
         }
+
+    async def read(
+        self, parts: Parts, deadline: int, as_of: AsOf | None, wanted: Wanted | None, user: int
+    ) -> tuple[int, Rows]:
+        """Returns a timestamp and the rows at that timestamp. Raises StalePlan or a StoreError."""
+        done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
+        self.begin(parts, deadline, as_of, lambda *end: done.resolve(end), done.stops.append, wanted, user)
+        ts, rows, error, stale = await done
+        if stale >= 0:
+            raise StalePlan(stale)
+        if error is not None:
+            raise error
+        return ts, rows
 
     def begin(
         self,

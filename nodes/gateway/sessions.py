@@ -19,13 +19,12 @@ See docs/architecture/5-shard-transactions.md.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from nodes import ids
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.messages import Held, InDoubt, Refused
+from nodes.core.txn.messages import Held, Refused
 from nodes.errors import (
     DID_NOT_HAPPEN,
     HAPPENED,
@@ -38,64 +37,57 @@ from nodes.errors import (
     TransactionAborted,
     Unavailable,
 )
-from nodes.gateway.one_shot import HOME
-from nodes.gateway.open_transaction import End, OpenTransaction
+from nodes.gateway.attempts import HOME, Attempts
+from nodes.gateway.open_transaction import Answer, End, OpenTransaction
 from nodes.gateway.ownership import foreign
 from nodes.gateway.questions import deadline_after
 from nodes.gateway.relays import Relays
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, Begun, Reply
+from nodes.gateway.statements import Statements
+from nodes.gateway.surroundings import Surroundings
+from nodes.gateway.tasks import Task
+from nodes.requests import ABORTED, ACTIVE, COMMITTED, Begun, Reply, Request
 from nodes.runtime.messages import CHANGED_NOTHING, GatewayTells
 from nodes.wire.protocol import COMMIT, ROLLBACK, Within
-
-if TYPE_CHECKING:
-    from nodes.gateway.gateway import Gateway
 
 MAX_OPEN = 1_000
 OPEN_OF_ONE_USER = 50  # but for user 0, a program that holds the cluster secret
 ENDS_KEPT = 1_000
 BEGIN_MS = 10_000
 
-Answer = Callable[[End], None]
 
+class Sessions:
+    """Each call ends with one `then`, which gets the result or a StoreError. `admit` checks the size of a request."""
 
-class Interactive:
-    """Of one gateway; `then` is called once with what is told, a StoreError or what the verb gives."""
-
-    def __init__(self, gateway: Gateway) -> None:
-        self.gateway = gateway
+    def __init__(
+        self, surroundings: Surroundings, attempts: Attempts, statements: Statements, admit: Callable[[Request], None]
+    ) -> None:
+        self.surroundings = surroundings
+        self.attempts = attempts
+        self.statements = statements
+        self.admit = admit
         self.open: dict[bytes, OpenTransaction] = {}
-        self.relays = Relays(gateway.surroundings, self.within)
+        self.relays = Relays(surroundings, self.within)
         self._ends: dict[bytes, Reply | StoreError] = {}  # of those that were open, oldest first
 
     # -- what clients ask
 
     def begin(self, user: int, age: bytes, then: Callable[[Begun | StoreError], None]) -> None:
-        gateway = self.gateway
+        Task(self._begin(user, age), then)
 
-        def begun() -> None:
-            if (refusal := self._refusal_of_another(user)) is not None:
-                then(refusal)
-                return
-            txn = gateway.mint(HOME, user)
-            self.open[txn] = OpenTransaction(gateway, txn, age or ids.age_of(txn), lambda end: self._ended(txn, end))
-            constants = gateway.surroundings.constants
-            then(Begun(ids.to_text(txn), constants.interactive_idle_ms, constants.interactive_lives_ms))
-
-        gateway.when_fresh(deadline_after(gateway.surroundings.now, BEGIN_MS), then, begun)
-
-    def _refusal_of_another(self, user: int) -> StoreError | None:
-        """Why this user may not open one more now; None: he may."""
-        around = self.gateway.surroundings
-        node = ids.node_name(around.node)
+    async def _begin(self, user: int, age: bytes) -> Begun:
+        await self.attempts.draw(deadline_after(self.surroundings.now, BEGIN_MS))
+        node, constants = ids.node_name(self.surroundings.node), self.surroundings.constants
         if len(self.open) >= MAX_OPEN:
-            return Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, as many as it may; nothing happened")
-        if user and sum(ids.owner_of(txn) == user for txn in self.open) >= OPEN_OF_ONE_USER:
+            raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, as many as it may; nothing happened")
+        if user and sum(each.user == user for each in self.open.values()) >= OPEN_OF_ONE_USER:
             words = f"this user has {OPEN_OF_ONE_USER} transactions open at {node}, as many as one may: end one of them"
-            return TooManyRequests(f"{words}; nothing happened", around.constants.interactive_idle_ms // 1000)
-        return None
+            raise TooManyRequests(f"{words}; nothing happened", constants.interactive_idle_ms // 1000)
+        txn = self.attempts.mint(HOME, user)
+        self.open[txn] = OpenTransaction(self, txn, age or ids.age_of(txn))
+        return Begun(ids.to_text(txn), constants.interactive_idle_ms, constants.interactive_lives_ms)
 
     def within(self, message: Within, then: Answer) -> None:
-        around = self.gateway.surroundings
+        around = self.surroundings
         try:
             txn = ids.from_text(message.id)
         except ValueError as error:
@@ -119,14 +111,14 @@ class Interactive:
 
     def _within(self, open_: OpenTransaction, message: Within, then: Answer) -> None:
         if message.seq and message.seq == open_.seq and message.verb == open_.verb:
-            open_.again(then)
+            open_.call_again(then)
         elif message.seq and message.seq <= open_.seq:
             then(BadRequest(f"what is asked is numbered in order: {message.seq} does not come after {open_.seq}"))
         elif open_.is_busy and not (message.verb == ROLLBACK and open_.may_roll_back):
             words = "something else is under way in the transaction: one thing after the other; this was not done"
             then(Conflict(words, sqlstate="55006", retryable=False))
         else:
-            open_.do(message, then)
+            open_.call(message, then)
 
     def _told_late(self, txn: bytes, verb: int) -> End:
         """Of one that is not open: how it ended, if that is still known. To end it once more changes nothing."""
@@ -142,7 +134,7 @@ class Interactive:
         words = f"{words}; its fate tells the rest"
         return TransactionAborted(words, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
 
-    def _ended(self, txn: bytes, end: Reply | StoreError) -> None:
+    def on_ended(self, txn: bytes, end: Reply | StoreError) -> None:
         del self.open[txn]
         self._ends[txn] = end
         if len(self._ends) > ENDS_KEPT:
@@ -154,10 +146,10 @@ class Interactive:
         if open_ is not None and open_.may_roll_back:
             open_.end_fenced()
 
-    def word_of(self, txn: bytes) -> GatewayTells | None:
+    def state_of(self, txn: bytes) -> GatewayTells | None:
         """What is known here of a transaction that was open here, with number 0; None: nothing."""
         if txn in self.open:
-            return GatewayTells(0, ACTIVE, f"it is open at {ids.node_name(self.gateway.surroundings.node)}")
+            return GatewayTells(0, ACTIVE, f"it is open at {ids.node_name(self.surroundings.node)}")
         end = self._ends.get(txn)
         if isinstance(end, StoreError) and end.info.outcome == DID_NOT_HAPPEN:
             return GatewayTells(0, ABORTED, end.info.message)
@@ -175,17 +167,10 @@ class Interactive:
         if (open_ := self.open.get(message.txn)) is not None:
             open_.session.on_refused(sender, message)
 
-    def on_in_doubt(self, message: InDoubt) -> bool:
-        """False: nothing is known of it here."""
-        open_ = self.open.get(message.txn)
-        if open_ is not None:
-            open_.session.on_in_doubt(message)
-        return open_ is not None
-
     # -- time
 
     def tick(self) -> None:
-        around = self.gateway.surroundings
+        around = self.surroundings
         idle_ticks = around.constants.interactive_idle_ms // TICK_MS
         age_ticks = around.constants.interactive_lives_ms // TICK_MS
         for open_ in list(self.open.values()):

@@ -13,35 +13,26 @@ election nor leads (`ReplicatedLog.lacks_store`); a damaged file is deleted only
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
-from nodes import ids
 from nodes.core.engine import Engine, Store, StoreBlocked
-from nodes.core.membership import Joined
-from nodes.core.paxos.replica import PaxosReplica
-from nodes.core.raft.replica import RaftReplica
-from nodes.core.replicated_log import NewReplica, Point, Timing
 from nodes.errors import ReplicaStopped, StoreDamaged
-from nodes.replicas.group import Group
+from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.placement import SYSTEM
 from nodes.reports.activity import REPLICA_RENEWED, REPLICA_STOPPED
 from nodes.runtime.messages import Anew, encode_record
 from nodes.sql.plan import SYSTEM_TABLES
 from nodes.sql.schema import CreateTable
 
-if TYPE_CHECKING:
-    from nodes.replicas.driver import Driver
-
 AGAIN_TICKS = 40
 
 
 class Builder:
-    """One node's."""
+    """Opens the stores of one node's replicas, and replaces the damaged ones."""
 
-    def __init__(self, driver: Driver, timing: Timing) -> None:
+    def __init__(self, driver: LocalNode) -> None:
         self.driver = driver
-        self._timing = timing
-        self._waiting: list[tuple[Group, list[Any]]] = []  # stopped, to begin again with these records
+        self._waiting: list[tuple[Replica, list[Any]]] = []  # stopped, to begin again with these records
 
     def tick(self) -> None:
         """Who could not begin again, as when the disk was full, tries it again."""
@@ -62,33 +53,13 @@ class Builder:
             self._build(name, records, str(error))
 
     def _build(self, name: str, records: list[Any], damage: str) -> None:
-        driver = self.driver
-        store = driver.stores.open(name)
+        store = self.driver.stores.open(name)
         if name == SYSTEM:
             _create_system_tables(store)
         store.sync()
-        core: NewReplica = PaxosReplica if name[0] == "c" else RaftReplica
-        applied = Point(store.applied, store.epoch)
-        known = driver.placement.configuration_of(name, store, records)
-        eager = known.members.voters[0] == driver.node
-        log = core(driver.node, known, records, driver.rng, self._timing, eager, applied)
-        for _ in range(driver.now % self._timing.heartbeat):
-            log.tick(driver.clock.shown_ms)  # whenever it begins, it beats when others do
-        group = Group(driver, name, ids.group_code(name), known, log, store, driver.stores, damage)
-        driver.placement.know(name, known)
-        driver.build_machine(group)
-        driver.groups[group.code] = group
-        driver.router.add_local(name, lambda: log.leader or 0)
+        self.driver.add_replica(name, store, records, damage)
 
-    def begin(self, code: int, joined: Joined) -> None:
-        """A replica of a group that this node has become a member of; that is in the journal."""
-        name = ids.group_name(code)
-        self.driver.stores.drop(name, None)
-        self.build(name, [joined])
-        self.driver.touched[self.driver.groups[code]] = None
-        self.driver.log.info("%s: a replica begins here", name)
-
-    def begin_again(self, group: Group) -> None:
+    def begin_again(self, group: Replica) -> None:
         """It has stopped, for its store is damaged."""
         group.transfer.close()
         records = group.log.state_records(entries=True)
@@ -97,7 +68,7 @@ class Builder:
             self.driver.keep(record)
         self.driver.keep(last, lambda: self._set_aside(group, records))
 
-    def _set_aside(self, group: Group, records: list[Any]) -> None:
+    def _set_aside(self, group: Replica, records: list[Any]) -> None:
         driver, name = self.driver, group.group
 
         def done(_: Any, error: BaseException | None) -> None:
@@ -112,7 +83,6 @@ class Builder:
                 self._waiting.append((group, records))
             else:
                 begun = driver.groups[group.code]
-                driver.touched[begun] = None
                 driver.log.info("%s: the replica here begins again", name)
                 if not begun.log.lacks_store:  # the log has everything
                     driver.changes.note(REPLICA_RENEWED, driver.node, name)

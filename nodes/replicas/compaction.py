@@ -14,14 +14,11 @@ what replaces a segment's records is durable before the segment is released. doc
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nodes.errors import SyncFailed
+from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.runtime.messages import NODE_CODE, Anew, Boundaries, Boundary, decode_record, encode_record
-
-if TYPE_CHECKING:
-    from nodes.replicas.driver import Driver
-    from nodes.replicas.group import Group
 
 LOOK_TICKS = 20
 REST_TICKS = 200  # a log that has not grown for so long is compacted whatever its length
@@ -36,7 +33,7 @@ class Compaction:
     """One node's; `tick` each tick, `records` in each turn after the logs are drained. `boundaries` are those that its
     last life knew: without them nothing would go before the logs have let go of all that they had at its end."""
 
-    def __init__(self, driver: Driver, own_records: list[bytes], boundaries: list[Boundary]) -> None:
+    def __init__(self, driver: LocalNode, own_records: list[bytes], boundaries: list[Boundary]) -> None:
         self.driver = driver
         self.released = 0  # segments
         self._own_records = own_records  # the node's, which every journal must hold
@@ -65,7 +62,7 @@ class Compaction:
         if waiting and not self._is_syncing:
             self._sync(min(waiting, key=lambda group: group.sync_begun_at))
 
-    def _compacts(self, group: Group) -> bool:
+    def _compacts(self, group: Replica) -> bool:
         """False: its log should let go of what its store does not hold durably yet."""
         held = group.applied_slot - group.log.first_slot + 1
         kept = self._kept(group, held)
@@ -80,7 +77,7 @@ class Compaction:
             self.driver.wake()
         return group.synced_slot >= slot
 
-    def _kept(self, group: Group, held: int) -> int | None:
+    def _kept(self, group: Replica, held: int) -> int | None:
         """How many applied entries the log should keep; None: it is fine as it is."""
         constants = self.driver.constants
         if self._is_urged(group):
@@ -94,7 +91,7 @@ class Compaction:
             return REST_ENTRIES
         return None
 
-    def _slowest(self, group: Group, held: int) -> int:
+    def _slowest(self, group: Replica, held: int) -> int:
         """A leader keeps what its slowest replica still lacks, unless that has become too much."""
         usual = self.driver.constants.compact_entries
         if (copied := self._copied(group)) is not None:
@@ -103,12 +100,12 @@ class Compaction:
             return group.applied_slot
         return min(group.log.progress().values(), default=group.applied_slot)
 
-    def _copied(self, group: Group) -> int | None:
+    def _copied(self, group: Replica) -> int | None:
         """The slot of a store that a replica is being sent, while the log is kept from there on for it."""
         held = group.applied_slot - group.log.first_slot + 1
         return group.transfer.oldest_slot() if held < COPY_FACTOR * self.driver.constants.compact_entries else None
 
-    def _sync(self, group: Group) -> None:
+    def _sync(self, group: Replica) -> None:
         group.flush()
         if group.stopped:
             return
@@ -138,10 +135,10 @@ class Compaction:
         self._boundaries.append(Boundary(self._seen_segment, slots))
         self.driver.keep(_record_of(self._boundaries))
 
-    def _needs(self, group: Group, boundary: Boundary) -> bool:
+    def _needs(self, group: Replica, boundary: Boundary) -> bool:
         return group.log.first_slot <= boundary.slots.get(group.code, 0)
 
-    def _is_urged(self, group: Group) -> bool:
+    def _is_urged(self, group: Replica) -> bool:
         """The journal has become long, and this log needs its oldest segments."""
         return self._is_long() and self._needs(group, self._boundaries[0])
 
@@ -164,7 +161,7 @@ class Compaction:
             self._is_written = False
             self.driver.wake()
 
-    def _is_light(self, group: Group) -> bool:
+    def _is_light(self, group: Replica) -> bool:
         """So little is in its log that it is sooner written anew than waited for."""
         is_short = group.log.last_slot - group.log.first_slot < LIGHT_ENTRIES
         return is_short and group.log.held_bytes() < self.driver.constants.light_bytes

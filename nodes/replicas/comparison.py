@@ -18,7 +18,7 @@ rows. If nobody has a majority, nothing is done but to say so.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from nodes.core.comparison import Compare, Compared, Differs, DigestRows
 from nodes.core.digests import Digest, TablePart
@@ -26,10 +26,8 @@ from nodes.core.engine import Engine
 from nodes.core.txn.shard import Shard
 from nodes.errors import StoreDamaged, StoreError
 from nodes.gateway.ownership import PROGRAM
+from nodes.replicas.interfaces import Replica
 from nodes.sql.schema import TableDef
-
-if TYPE_CHECKING:
-    from nodes.replicas.group import Group
 
 EVERY_TICKS = 200
 MOST_TABLES = 100  # of one part; many have no rows
@@ -42,7 +40,7 @@ class Comparison:
     """One replica's side. `compared_at`: the tick in which a majority agreed last while this node led; `whole_at`: in
     which it had agreed on all rows; None: never."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Replica) -> None:
         self.compared_at: int | None = None
         self.whole_at: int | None = None
         self._group = group

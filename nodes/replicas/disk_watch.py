@@ -6,14 +6,10 @@ Reads go on, and so does all that ends what has begun. When there is room again 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from nodes.core.replicated_log import TICK_MS
 from nodes.errors import ErrorInfo, Unavailable
+from nodes.replicas.interfaces import LocalNode
 from nodes.reports.activity import DISK_LOW, DISK_OK
-
-if TYPE_CHECKING:
-    from nodes.replicas.driver import Driver
 
 HAND_OVER_TICKS = 2_000 // TICK_MS  # if this node leads for so long after that, the others have no room either
 RETRY_AFTER_S = 5
@@ -22,7 +18,7 @@ RETRY_AFTER_S = 5
 class DiskWatch:
     """`trouble`: what is wrong, "" for nothing. `refusal`: what those are told who want to write."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: LocalNode) -> None:
         self.trouble = ""
         self.refusal: ErrorInfo | None = None
         self._driver = driver

@@ -20,11 +20,14 @@ from typing import Any, NamedTuple, cast
 
 from nodes import ids
 from nodes.constants import Constants
-from nodes.core.engine import Decisions, Engine, Stores
+from nodes.core.engine import Decisions, Engine, Store, Stores
 from nodes.core.founding import Founding
 from nodes.core.host import GATEWAY
+from nodes.core.membership import Joined
 from nodes.core.oracle import TimestampDesk, TimestampReply
-from nodes.core.replicated_log import TICK_MS, LogEffects, Timing
+from nodes.core.paxos.replica import PaxosReplica
+from nodes.core.raft.replica import RaftReplica
+from nodes.core.replicated_log import TICK_MS, LogEffects, NewReplica, Point, Timing
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.shard import Shard
 from nodes.core.work import Then, Work
@@ -88,10 +91,10 @@ class Driver:
         self.router = Router(founded)
         self.placement = Placement(self, founded, founding.incarnations)
         self.stores = stores
-        self.builder = Builder(self, timing or Timing())
+        self.builder, self._timing = Builder(self), timing or Timing()
         self.desk = TimestampDesk(node, boot)
         self.trace = Trace(node, world.clock_us)
-        self.counts = Counts()
+        self.counts: Counts = Counts()
         self.changes = Changes(node, boot, world.steady_ms)
         self.clock = Clock(world, self._on_clock_set)
         self.disk = DiskWatch(self)
@@ -117,6 +120,31 @@ class Driver:
         system = self.groups.get(ids.group_code(SYSTEM))
         is_founder = self.node in self.placement.founded[SYSTEM]
         return system is not None and (is_founder or system.applied_slot > 0) and not system.log.lacks_store
+
+    def add_replica(self, name: str, store: Store, records: list[Any], damage: str) -> None:
+        """Starts a replica from its store and its journal records. `damage` says why it has lost its last store."""
+        core: NewReplica = PaxosReplica if name[0] == "c" else RaftReplica
+        known = self.placement.configuration_of(name, store, records)
+        eager = known.members.voters[0] == self.node
+        log = core(self.node, known, records, self.rng, self._timing, eager, Point(store.applied, store.epoch))
+        for _ in range(self.now % self._timing.heartbeat):
+            log.tick(self.clock.shown_ms)  # all replicas of a node send their heartbeats in the same tick
+        group = Group(self, name, ids.group_code(name), known, log, store, self.stores, damage)
+        self.placement.know(name, known)
+        self.build_machine(group)
+        self.groups[group.code] = group
+        self.touched[group] = None
+        self.router.add_local(name, lambda: log.leader or 0)
+
+    def join(self, code: int, joined: Joined) -> None:
+        """Starts an empty replica of a group that has added this node. `joined` is already in the journal."""
+        name = ids.group_name(code)
+        self.stores.drop(name, None)
+        self.builder.build(name, [joined])
+        self.log.info("%s: a replica begins here", name)
+
+    def remove_replica(self, code: int) -> None:
+        self.router.remove_local(self.groups.pop(code).group)
 
     def build_machine(self, group: Group) -> None:
         """The state machine of what the group's store holds."""

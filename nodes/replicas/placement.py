@@ -11,7 +11,7 @@ entry says of the members never undoes what a newer one said.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -33,11 +33,8 @@ from nodes.core.membership import (
 from nodes.core.replicated_log import NotLeader
 from nodes.core.roster import carried_out
 from nodes.errors import StoreError
+from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.runtime.messages import CarryOut, MembersAre, RosterIs, encode_record
-
-if TYPE_CHECKING:
-    from nodes.replicas.driver import Driver
-    from nodes.replicas.group import Group
 
 SYSTEM = "s0"
 TELL_TICKS = 100
@@ -49,7 +46,7 @@ LEFT = "this node holds the group no more"
 class Placement:
     """One node's. `founded`: group -> nodes, as the cluster was founded."""
 
-    def __init__(self, driver: Driver, founding: dict[str, tuple[int, ...]], founders: Iterable[int]) -> None:
+    def __init__(self, driver: LocalNode, founding: dict[str, tuple[int, ...]], founders: Iterable[int]) -> None:
         self.driver = driver
         self.left: dict[int, int] = {}  # group code -> as of which slot its replica here was given up
         self.founded = founding
@@ -144,10 +141,10 @@ class Placement:
             if (now + group.code) % STEP_TICKS == 0:
                 self._step(group)
 
-    def _is_settled(self, group: Group) -> bool:
+    def _is_settled(self, group: Replica) -> bool:
         return group.log.is_settled and group.log.configuration == group.configuration
 
-    def _tell(self, group: Group) -> None:
+    def _tell(self, group: Replica) -> None:
         """Everybody, the nodes that are gone too: they have to let go."""
         self._told[group.group] = (group.configuration.slot, self.roster_slot)
         self._settled[group.group] = told = MembersAre(*group.configuration, self.roster_slot)
@@ -177,17 +174,16 @@ class Placement:
         def durable() -> None:
             del self._joining[code]
             if code not in self.driver.groups:
-                self.driver.builder.begin(code, joined)
+                self.driver.join(code, joined)
 
         self.driver.keep(encode_record((code, joined)), durable)
 
-    def _give_up(self, group: Group, slot: int) -> None:
+    def _give_up(self, group: Replica, slot: int) -> None:
         driver, store = self.driver, group.store
         driver.log.info("%s: the replica here is given up, members are others", group.group)
         group.stop(LEFT)
         group.transfer.close()
-        del driver.groups[group.code]
-        driver.router.remove_local(group.group)
+        driver.remove_replica(group.code)
         self.left[group.code] = slot
         drop = driver.stores.drop
         driver.keep(
@@ -197,7 +193,7 @@ class Placement:
 
     # -- what leaders change
 
-    def _step(self, group: Group) -> None:
+    def _step(self, group: Replica) -> None:
         leaving = self.roster.leaving | dict.fromkeys(self.roster.gone, 0)
         if self.driver.node in leaving:
             self._hand_over(group, leaving)
@@ -212,12 +208,12 @@ class Placement:
         if step is not None and self.driver.node in step.voters and self._can_go_on(group, step):
             self._change_if_settled(group, replace(step, roster_slot=roster_slot))
 
-    def _can_go_on(self, group: Group, members: Members) -> bool:
+    def _can_go_on(self, group: Replica, members: Members) -> bool:
         """Is a majority of them there? What is begun without one cannot be finished, nor taken back."""
         heard = [node for node in members.voters if node == self.driver.node or group.log.is_heard(node)]
         return len(heard) >= members.quorum
 
-    def on_order(self, group: Group, message: CarryOut) -> None:
+    def on_order(self, group: Replica, message: CarryOut) -> None:
         """An operator's, at the leader of `s0`; it is told when that is written down and chosen."""
         answer = RosterIs(message.number, group.leader)
         if group.served_epoch:
@@ -232,17 +228,17 @@ class Placement:
             answer.leads = True
         self.driver.send(message.gateway, GATEWAY, answer)
 
-    def _change_if_settled(self, group: Group, members: Members) -> None:
+    def _change_if_settled(self, group: Replica, members: Members) -> None:
         if group.log.configuration == group.configuration:
             self.change(group, members)
 
-    def change(self, group: Group, members: Members) -> None:
+    def change(self, group: Replica, members: Members) -> None:
         try:
             group.change(members)
         except (ChangeRefused, NotLeader) as error:
             self.driver.log.info("%s: members are not changed now: %s", group.group, error)
 
-    def _hand_over(self, group: Group, leaving: dict[int, int]) -> None:
+    def _hand_over(self, group: Replica, leaving: dict[int, int]) -> None:
         """Who shall leave leads nothing that another one could."""
         if self.driver.now - self._tried.get(group.code, -HAND_OVER_TICKS) < HAND_OVER_TICKS:
             return

@@ -12,14 +12,12 @@ more.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nodes.core.engine import Copy, Incoming, Store, StoreBlocked, Stores
 from nodes.core.transfer import ASK_TICKS, NOT_BEGUN, AskStore, Chunk, ChunkTaken, Receiving, Sending
 from nodes.errors import ReplicaStopped
-
-if TYPE_CHECKING:
-    from nodes.replicas.group import Group
+from nodes.replicas.interfaces import Replica
 
 FORGOTTEN_TICKS = 4 * ASK_TICKS  # who has not asked for a store for so long needs none
 REST_TICKS = 40  # after a copy was taken, before another is thought of: the laggard has yet to say so in the log
@@ -38,7 +36,7 @@ class _Outgoing:
 class Transfer:
     """`numbers` names transfers, unique over the lives of this node."""
 
-    def __init__(self, group: Group, stores: Stores, first_number: int) -> None:
+    def __init__(self, group: Replica, stores: Stores, first_number: int) -> None:
         self.group = group
         self.stores = stores
         self.installed = 0  # copies taken over

@@ -84,8 +84,8 @@ def _of_gateway(driver: Driver) -> Iterator[Sample]:
     for cause in sorted({*USUAL_CAUSES, *counts.causes}):
         yield sample("txstore_aborts_total", counts.causes[cause], cause=cause)
     yield sample("txstore_transactions_open", len(gateway.reads.running), kind="read")
-    yield sample("txstore_transactions_open", len(gateway.attempts), kind="write")
-    yield sample("txstore_transactions_open", len(gateway.interactive.open), kind="interactive")
+    yield sample("txstore_transactions_open", len(gateway.attempts.running), kind="write")
+    yield sample("txstore_transactions_open", len(gateway.sessions.open), kind="interactive")
     yield sample("txstore_sql_plans_total", gateway.statements.plans.misses)
     yield sample("txstore_sql_plans_cached", gateway.statements.plans.count())
     yield sample("txstore_disk_refuses_writes", int(bool(driver.disk.trouble)))

@@ -12,9 +12,10 @@ from nodes.core.membership import NodeFacts
 from nodes.core.oracle import at_ms
 from nodes.core.roster import ADD, Order
 from nodes.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, fault
+from nodes.gateway.attempts import HOME
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.one_shot import HOME
 from nodes.gateway.ownership import EVERYBODY, PROGRAM
+from nodes.gateway.questions import deadline_after
 from nodes.network.connection import Connection
 from nodes.reports import listing, notes
 from nodes.reports.survey import Survey, not_founded
@@ -162,18 +163,18 @@ class Clients:
             self._survey.trace(message.id, self._sender(connection, message.number, TraceIs))
 
     def _on_begin(self, gateway: Gateway, connection: Connection, message: Begin) -> None:
-        horizon = gateway.heard - at_ms(gateway.surroundings.constants.txn_age_max_ms)
+        horizon = gateway.attempts.heard - at_ms(gateway.surroundings.constants.txn_age_max_ms)
         age = self._age(connection, message, horizon)
         if age is not None:
-            gateway.interactive.begin(message.user, age, self._sender(connection, message.number, Opened))
+            gateway.sessions.begin(message.user, age, self._sender(connection, message.number, Opened))
 
     def _on_within(self, gateway: Gateway, connection: Connection, message: Within) -> None:
         if _has_values(connection, message.number, message.statements):
             then = self._sender(connection, message.number, self._done if message.verb == COMMIT else Ran)
             working = self._working.setdefault(connection, {})
             if not message.seq:  # who numbers what it asks may come back for the answer
-                working[message.number] = lambda: gateway.interactive.abandon(message)
-            gateway.interactive.within(message, then)
+                working[message.number] = lambda: gateway.sessions.abandon(message)
+            gateway.sessions.within(message, then)
 
     def _on_call(self, gateway: Gateway, connection: Connection, message: Call) -> None:
         age = self._age(connection, message)
@@ -219,7 +220,7 @@ class Clients:
             else:
                 _send(connection, TablesAre(message.number, listing.tables(gateway.catalog, message)))
 
-        gateway.inquiries.refresh_catalog(message.timeout_ms, then)
+        gateway.inquiries.refresh_catalog(deadline_after(gateway.surroundings.now, message.timeout_ms), then)
 
     def _age(self, connection: Connection, message: Call | Begin, horizon: int = 0) -> bytes | None:
         """The age that the message brings, b"" if it brings none. None: it may not be used, and the client was told so.

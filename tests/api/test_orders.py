@@ -13,7 +13,7 @@ from nodes.requests import Nodes
 from tests.api.conftest import FakeCluster
 from txstore.models import Operation, Order
 from txstore.operations import audit, orders
-from txstore.tasks import carry_out
+from txstore.operations.tasks import carry_out
 
 
 @pytest.fixture(autouse=True)

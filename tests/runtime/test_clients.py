@@ -11,7 +11,7 @@ import pytest
 
 from nodes import ids
 from nodes.errors import ErrorInfo, StoreError, Unavailable
-from nodes.gateway.one_shot import HOME
+from nodes.gateway.attempts import HOME
 from nodes.requests import Reply, Request, Statement
 from nodes.runtime.clients import Clients
 from nodes.runtime.load import Load

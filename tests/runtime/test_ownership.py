@@ -15,7 +15,7 @@ from nodes.errors import Conflict, Forbidden, StoreError
 from nodes.gateway.inquiries import Inquiries
 from nodes.gateway.keyed import keyed
 from nodes.gateway.ownership import EVERYBODY, PROGRAM, foreign, key_of
-from nodes.gateway.sessions import Interactive
+from nodes.gateway.sessions import Sessions
 from nodes.requests import Begun, Request, Statement
 from nodes.runtime.clients import Clients
 from nodes.runtime.messages import answers
@@ -51,9 +51,9 @@ def test_only_its_user_and_an_operator_may_use_a_transaction() -> None:
 
 @pytest.mark.parametrize("verb", [RUN, COMMIT, ROLLBACK, SAVE, BACK_TO])
 def test_any_node_refuses_what_another_user_asks_in_it(verb: int) -> None:
-    gateway: Any = SimpleNamespace(surroundings=Elsewhere())
+    parts: Any = (Elsewhere(), None, None, None)
     told: list[Any] = []
-    Interactive(gateway).within(Within(1, ids.to_text(TXN), verb, user=MALLORY), told.append)
+    Sessions(*parts).within(Within(1, ids.to_text(TXN), verb, user=MALLORY), told.append)
     assert isinstance(told[0], Forbidden)
 
 
@@ -88,7 +88,9 @@ class Door:
         constants = Constants()
         interactive = SimpleNamespace(begin=self.begin)
         around = SimpleNamespace(constants=constants, leader_of=lambda group: 0)
-        gateway: Any = SimpleNamespace(heard=NOW, surroundings=around, interactive=interactive, submit=self.submit)
+        gateway: Any = SimpleNamespace(
+            attempts=SimpleNamespace(heard=NOW), surroundings=around, sessions=interactive, submit=self.submit
+        )
         self.clients = Clients(lambda: {CLIENT: SECRET, OPERATOR: b"operators"}, lambda: gateway, None)  # type: ignore[arg-type]
 
     def send(self, payload: bytes) -> None:

@@ -30,7 +30,7 @@ class AgeWatch:
         self._answered: dict[bytes, int] = {}
 
     def on_start(self, cluster: Cluster, driver: Driver) -> None:
-        interactive = driver.gateway.interactive
+        interactive = driver.gateway.sessions
         begin = interactive.begin
 
         def watched(user: int, age: bytes, then: Callable[[Begun | StoreError], None]) -> None:

@@ -39,12 +39,14 @@ from nodes.core.txn.snapshots import Snapshots
 from nodes.errors import SnapshotTooOld
 from nodes.gateway.follower_reads import ClosedTimestamps, FollowerRead
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.one_shot import Execution
+from nodes.gateway.one_shot import OneShot
 from nodes.gateway.open_transaction import OpenTransaction
 from nodes.gateway.snapshot import SnapshotRun
+from nodes.gateway.statements import Statements
 from nodes.replicas.building import Builder
 from nodes.replicas.compaction import Compaction
 from nodes.replicas.disk_watch import DiskWatch
+from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
 from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import Rebalance
@@ -139,7 +141,7 @@ _before(RaftLog, "truncate")(lambda self, slot: _if(slot <= self.last_slot, "con
 _after(Acceptor, "page")(lambda self, result, from_slot: _if(result[1], "phase 1 in pages"))
 _after(Rebalance, "tick")(lambda self, result, *asked: _if(result, "group given back to its preferred leader"))
 _before(Rebalance, "begin")(lambda self, handed_over: _if(handed_over, "leadership handed over"))
-_before(Builder, "begin")(lambda self, code, joined: iter(["replica begun by a new member"]))
+_before(Driver, "join")(lambda self, code, joined: iter(["replica begun by a new member"]))
 _before(Builder, "begin_again")(lambda self, group: iter(["replica begun again without its store"]))
 _before(Placement, "_give_up")(lambda self, group, slot: iter(["replica given up"]))
 
@@ -234,7 +236,7 @@ _before(ShardState, "evaluate")(
         else "evaluation beside what is not written",
     )
 )
-_before(Gateway, "replan")(lambda self, execution, version: iter(["planned afresh"]))
+_before(Statements, "catch_up")(lambda self, version, deadline: iter(["planned afresh"]))
 _before(Ends, "propose")(
     lambda self, *entries: _if(entries and self._waiting, "end that went along with another entry")
 )
@@ -313,20 +315,20 @@ def _oracle(self: Coordinator, leading: Any, message: Any) -> Iterator[str]:
 _before(OpenTransaction, "end_fenced")(lambda self: iter(["interactive transaction fenced while it was open"]))
 
 
-@_after(Gateway, "_word_of")
+@_after(Gateway, "_state_of")
 def _says(self: Gateway, result: GatewayTells, txn: bytes) -> Iterator[str]:
     yield from _if(result.state == ACTIVE, "fate told as open")
     yield from _if(result.state == ABORTED, "fate told by a gateway as aborted")
     yield from _if(result.state == COMMITTED, "fate told by a gateway as committed")
 
 
-@_before(Execution, "_attempt")
-def _again(self: Execution) -> Iterator[str]:
-    yield from _if(self.attempts, "attempt made again")
+@_before(OneShot, "_attempt")
+def _again(self: OneShot) -> Iterator[str]:
+    yield from _if(self.id, "attempt made again")
 
 
-@_before(Execution, "_on_record")
-def _keyed(self: Execution, record: Any) -> Iterator[str]:
+@_before(OneShot, "_repeat")
+def _keyed(self: OneShot, record: Any) -> Iterator[str]:
     yield "key had another outcome"
 
 

@@ -21,12 +21,12 @@ def begun(simulation: Simulation, driver: Driver) -> tuple[str, Ask]:
 
     def ask(verb: int, seq: int, steps: Steps) -> Any:
         statements = [statement(word, arguments) for word, arguments in steps]
-        driver.gateway.interactive.within(Within(0, told[0].id, verb, seq, statements, "", 5_000), told.append)
+        driver.gateway.sessions.within(Within(0, told[0].id, verb, seq, statements, "", 5_000), told.append)
         driver.wake()
         simulation.cluster.run(SECOND)
         return told[-1]
 
-    driver.gateway.interactive.begin(0, b"", told.append)
+    driver.gateway.sessions.begin(0, b"", told.append)
     driver.wake()
     simulation.cluster.run(SECOND)
     assert isinstance(told[0], Begun), told

@@ -97,7 +97,7 @@ class SessionTraffic:
             )
         drivers = self.simulation.cluster.drivers
         words = f"{txn.hex()} is open after its fence"
-        self.until(lambda: not any(txn in each.gateway.interactive.open for each in drivers()), words, FENCE_LOOKS)
+        self.until(lambda: not any(txn in each.gateway.sessions.open for each in drivers()), words, FENCE_LOOKS)
 
     def until(self, holds: Callable[[], bool], words: str, looks: int = LOOKS) -> None:
         for _ in range(looks):
@@ -134,7 +134,7 @@ class Client:
         driver = life.driver
 
         def ask() -> None:
-            driver.gateway.interactive.begin(0, b"", then)
+            driver.gateway.sessions.begin(0, b"", then)
             driver.wake()
 
         def then(begun: Begun | StoreError) -> None:
@@ -236,7 +236,7 @@ class Client:
             driver = life.driver
 
             def ask() -> None:
-                driver.gateway.interactive.within(message, lambda end: self._told(node, message, steps, end))
+                driver.gateway.sessions.within(message, lambda end: self._told(node, message, steps, end))
                 driver.wake()
 
             life.do(ask)

@@ -45,9 +45,9 @@ def driver(simulation: Simulation) -> Driver:
     driver = simulation.cluster.driver(NODES[0])
     assert driver is not None
     gateway = driver.gateway
-    gateway.when_fresh(1 << 40, lambda error: None, lambda: None)
+    gateway.attempts.draw(1 << 40)
     simulation.cluster.run(SECOND // 2)
-    gateway.heard -= at_ms(LEAP_MS)
+    gateway.attempts.heard -= at_ms(LEAP_MS)
     return driver
 
 
@@ -61,9 +61,9 @@ def test_after_a_leap_of_the_oracle_the_attempt_is_made_again_under_a_new_id(
     simulation: Simulation, driver: Driver
 ) -> None:
     asked = simulation.submit(over_two_shards(simulation), NODES[0], timeout_ms=8_000)
-    while not driver.gateway.attempts:
+    while not driver.gateway.attempts.running:
         simulation.cluster.run(MS // 10)
-    driver.gateway.hear(driver.gateway.heard + at_ms(LEAP_MS))
+    driver.gateway.attempts.hear(driver.gateway.attempts.heard + at_ms(LEAP_MS))
     simulation.cluster.run(8 * SECOND)
     assert isinstance(asked.told, Reply), asked.told
     assert asked.told.attempts > 1
@@ -74,7 +74,7 @@ def test_an_interactive_transaction_that_is_older_did_not_happen_and_keeps_its_a
 ) -> None:
     id, ask = begun(simulation, driver)
     assert isinstance(ask(RUN, 1, over_two_shards(simulation)), list)
-    driver.gateway.hear(driver.gateway.heard + at_ms(LEAP_MS))
+    driver.gateway.attempts.hear(driver.gateway.attempts.heard + at_ms(LEAP_MS))
     end = ask(COMMIT, 2, [])
     assert isinstance(end, Unavailable), end
     age = ids.age_of(ids.from_text(id)).hex()
@@ -99,7 +99,7 @@ def test_who_begins_later_at_a_node_that_rested_is_younger_and_waits(simulation:
 def test_after_a_long_rest_an_id_is_dated_by_a_fresh_value(simulation: Simulation) -> None:
     driver = simulation.cluster.driver(NODES[0])
     assert driver is not None
-    before = driver.gateway.heard
+    before = driver.gateway.attempts.heard
     assert before > 0
     simulation.cluster.run(10 * SECOND)
     asked = simulation.submit(over_two_shards(simulation), NODES[0], timeout_ms=8_000)

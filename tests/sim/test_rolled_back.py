@@ -57,10 +57,10 @@ def _played(simulation: Simulation, driver: Driver, rolls_back_after: int) -> di
     def within(verb: int, seq: int, name: str, looks: int = 0) -> None:
         statements = [statement("look", [account]) for account in range(looks)]
         message = Within(0, told["begin"].id, verb, seq, statements, "", 3_000)
-        driver.gateway.interactive.within(message, partial(told.__setitem__, name))
+        driver.gateway.sessions.within(message, partial(told.__setitem__, name))
         driver.wake()
 
-    driver.gateway.interactive.begin(0, b"", partial(told.__setitem__, "begin"))
+    driver.gateway.sessions.begin(0, b"", partial(told.__setitem__, "begin"))
     driver.wake()
     simulation.cluster.run(SECOND)
     assert isinstance(told["begin"], Begun), told

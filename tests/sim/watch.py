@@ -16,7 +16,6 @@ from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry
 from nodes.errors import StoreError
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.open_transaction import OpenTransaction
 from nodes.replicas.driver import ORACLE_GROUP, Driver
 from nodes.replicas.group import Group
 from nodes.requests import COMMITTED, Reply
@@ -106,14 +105,13 @@ class Watch:
         driver.desk.ask = watched  # type: ignore[method-assign]
 
     def _watch_attempts(self, driver: Driver) -> None:
-        begin = driver.gateway.begin_attempt
+        begin = driver.gateway.attempts.begin
 
         def watched(attempt: Attempt) -> None:
-            execution: Any = attempt._then.__self__  # type: ignore[attr-defined]
-            if isinstance(execution, OpenTransaction):  # its client has said whose it is
+            if attempt.txn in driver.gateway.sessions.open:  # its client has said whose it is
                 begin(attempt)
                 return
-            operation = self.of_request[id(execution.request)]
+            operation = self.of_request[id(attempt._accept.__self__.request)]  # type: ignore[attr-defined]
             for before in operation.txns:
                 words = f"{before.hex()} was retried, and is committed"
                 demand(before not in self.truth.committed, "6 exactly once", words)
@@ -122,12 +120,12 @@ class Watch:
             self.ages.begun[attempt.txn] = operation.begun_at
             begin(attempt)
 
-        driver.gateway.begin_attempt = watched  # type: ignore[method-assign]
+        driver.gateway.attempts.begin = watched  # type: ignore[method-assign]
         self._watch_ends(driver.gateway)
 
     def _watch_ends(self, gateway: Gateway) -> None:
         """What it knows of those that no log need know of."""
-        note_end, ended = gateway.note_end, gateway.interactive._ended
+        note_end, ended = gateway.attempts.note_end, gateway.sessions.on_ended
 
         def watched_end(txn: bytes, state: str, why: str) -> None:
             if state == COMMITTED:
@@ -139,7 +137,7 @@ class Watch:
                 self.truth.only_read.add(txn)
             ended(txn, end)
 
-        gateway.note_end, gateway.interactive._ended = watched_end, watched_ended  # type: ignore[method-assign]
+        gateway.attempts.note_end, gateway.sessions.on_ended = watched_end, watched_ended  # type: ignore[method-assign]
 
     def look_often(self, cluster: Cluster) -> None:
         """From now on, for ever."""

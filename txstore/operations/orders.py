@@ -71,7 +71,7 @@ def _wait(row: Order, seconds: float) -> None:
     """Send the order, and return when it is over, or the time is."""
     from kombu.exceptions import OperationalError
 
-    from txstore.tasks import carry_out  # a web server that nobody orders anything loads no Celery
+    from txstore.operations.tasks import carry_out  # a web server that nobody orders anything loads no Celery
 
     deadline = time.monotonic() + seconds
     with suppress(OperationalError, OSError):  # the broker cannot be reached: then nobody takes it

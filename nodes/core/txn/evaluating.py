@@ -13,21 +13,36 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from nodes import ids
 from nodes.core.engine import Evaluation, StoreBlocked
+from nodes.core.host import Host
+from nodes.core.locks import LockTable
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import evaluated, steps
 from nodes.core.txn.messages import FAILED, STALE, Refused
+from nodes.core.txn.row_locks import RowLocking
+from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.states import EVALUATING, LOCKING, Active, LockNeed
 from nodes.core.work import Evaluate
 from nodes.errors import StoreError
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import Fragment
 
-if TYPE_CHECKING:
-    from nodes.core.txn.participant import Participant
+
+class Participant(Protocol):
+    """An evaluation continues with one of these methods of participant.py."""
+
+    state: ShardState
+    host: Host
+    locks: LockTable
+    row_locking: RowLocking
+
+    def finish(self, active: Active) -> None: ...
+    def refuse_evaluated(self, active: Active, refusal: Refused) -> None: ...
+    def wait(self, active: Active) -> None: ...
+    def run(self) -> None: ...
 
 
 class Evaluating:

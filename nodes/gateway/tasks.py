@@ -1,0 +1,101 @@
+"""Coroutines without an event loop, so that a request reads from top to bottom and the simulator can still run it.
+
+A task runs at once until it awaits a future, and continues within the call that resolves that future. A StoreError is a
+result. Any other exception is a bug: it propagates to the caller and ends the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, Generic, TypeVar
+
+from nodes.errors import StoreError, Unavailable
+from nodes.gateway.surroundings import Surroundings
+
+T = TypeVar("T")
+Stop = Callable[[], None]
+
+
+class Future(Generic[T]):
+    """Holds a result that arrives later. Awaiting it returns the result, or raises it if it is a StoreError."""
+
+    def __init__(self) -> None:
+        self.is_done = False
+        self.waiter: Task | None = None
+        self.stops: list[Stop] = []  # a future without one cannot be cancelled
+        self._result: Any = None
+
+    def resolve(self, result: Any = None, error: StoreError | None = None) -> None:
+        """Continues the waiting task. Only the first call counts."""
+        if not self.is_done:
+            self.is_done, self._result = True, result if error is None else error
+            self.stops.clear()
+            waiter, self.waiter = self.waiter, None
+            if waiter is not None:
+                waiter.step()
+
+    def __await__(self) -> Generator[Future[T], None, T]:
+        if not self.is_done:
+            yield self
+        result: T | StoreError = self._result
+        if isinstance(result, StoreError):
+            raise result
+        return result
+
+
+class Task:
+    """Runs a coroutine, and calls `then` once with its result or its StoreError."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], then: Callable[[Any], None]) -> None:
+        self._running: tuple[Coroutine[Any, Any, Any], Callable[[Any], None]] | None = (coroutine, then)
+        self._awaited: Future[Any] | None = None
+        self._cancelled: StoreError | None = None
+        self.step()
+
+    def step(self) -> None:
+        assert self._running is not None, "a task ends once"
+        coroutine, then = self._running
+        self._awaited = None
+        try:
+            awaited: Future[Any] = coroutine.send(None)
+        except StopIteration as stop:
+            result = stop.value
+        except StoreError as error:
+            result = error.with_traceback(None)  # the traceback would keep the whole request in memory
+        else:
+            self._awaited, awaited.waiter = awaited, self
+            if self._cancelled is not None:
+                self.cancel(self._cancelled)
+            return
+        self._running = None
+        then(result)
+
+    def cancel(self, error: StoreError) -> None:
+        """Stops all work that the task awaits from now on, if it can be stopped, and raises `error` there."""
+        self._cancelled = error
+        awaited = self._awaited
+        if awaited is not None and awaited.stops:
+            for stop in awaited.stops:
+                stop()
+            awaited.resolve(error)
+
+
+class Deadlines:
+    """Makes futures that end at a given tick at the latest."""
+
+    def __init__(self, surroundings: Surroundings) -> None:
+        self.waiting: list[tuple[Future[None], int, str, str]] = []
+        self._surroundings = surroundings
+
+    def until(self, deadline: int, what: str = "", group: str = "") -> Future[None]:
+        """Fails at `deadline` with Unavailable, because `group` did not send `what`. Without these it is a pause."""
+        future: Future[None] = Future()
+        self.waiting.append((future, deadline, what, group))
+        return future
+
+    def tick(self) -> None:
+        around = self._surroundings
+        self.waiting = [each for each in self.waiting if not each[0].is_done]
+        for future, _, what, group in [each for each in self.waiting if each[1] <= around.now]:
+            words = what and f"no {what} by the deadline: {around.silence_of(group)}; nothing happened"
+            future.resolve(Unavailable(words) if words else None)

@@ -1,0 +1,87 @@
+"""The background jobs of this package use a replica and its node through these interfaces.
+
+`Group` and `Driver` implement and document them. They own the jobs, so the jobs cannot import them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from logging import Logger
+from typing import Any, Protocol
+
+from nodes.constants import Constants
+from nodes.core.engine import Store, Stores
+from nodes.core.host import Host, Machine
+from nodes.core.membership import Configuration, Joined, Members
+from nodes.core.replicated_log import ReplicatedLog
+from nodes.errors import ReplicaStopped
+from nodes.replicas.router import Router
+from nodes.reports.activity import Changes
+from nodes.runtime.world import JournalWriter, Network
+
+
+class Copies(Protocol):
+    def oldest_slot(self) -> int | None: ...
+    def close(self) -> None: ...
+
+
+class Journaled(Protocol):
+    def records(self) -> list[bytes]: ...
+
+
+class Replica(Host, Protocol):
+    code: int
+    log: ReplicatedLog
+    store: Store
+    machine: Machine
+    configuration: Configuration
+    stopped: str
+    served_epoch: int
+    applied_slot: int
+    applied_at: int
+    synced_slot: int
+    sync_begun_at: int
+    grown_bytes: int
+
+    @property
+    def driver(self) -> LocalNode: ...
+    @property
+    def transfer(self) -> Copies: ...
+    @property
+    def delivered_slot(self) -> int: ...
+    @property
+    def why_stopped(self) -> str: ...
+    def flush(self) -> None: ...
+    def compact(self, slot: int) -> None: ...
+    def replace(self, store: Store, epoch: int) -> None: ...
+    def change(self, members: Members) -> None: ...
+    def hand_over(self, to: int | None = None) -> None: ...
+    def heed(self, store: Store, error: BaseException | None) -> None: ...
+    def fail(self, error: ReplicaStopped) -> None: ...
+    def stop(self, why: str) -> None: ...
+
+
+class LocalNode(Protocol):
+    node: int
+    now: int
+    replicas: int
+    constants: Constants
+    log: Logger
+    changes: Changes
+    journal: JournalWriter
+    network: Network
+    router: Router
+    stores: Stores
+
+    @property
+    def groups(self) -> Mapping[int, Replica]: ...
+    @property
+    def placement(self) -> Journaled: ...
+    def add_replica(self, name: str, store: Store, records: list[Any], damage: str) -> None: ...
+    def join(self, code: int, joined: Joined) -> None: ...
+    def remove_replica(self, code: int) -> None: ...
+    def send(self, node: int, target: str, message: Any) -> None: ...
+    def keep(self, record: bytes, then: Callable[[], None] | None = None) -> None: ...
+    def read(self, job: Callable[[], Any], then: Callable[[Any, BaseException | None], None]) -> None: ...
+    def hand_over(self) -> None: ...
+    def wake(self) -> None: ...
