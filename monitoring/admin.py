@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from django import forms
 from django.contrib import admin
+from django.db.models import Case, When
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html, format_html_join
 from django_celery_beat import admin as beat
@@ -136,6 +137,12 @@ def as_judged(row: Standing, found: Verdict) -> Standing:
 class StandingAdmin(UnderVerdict, ReadOnlyAdmin):
     list_display = ("check_name", "subject", coloured("state"), moment("since"), "words")
     list_filter = (CheckFilter, StateFilter)
+
+    def get_ordering(self, request: HttpRequest) -> list[Any]:
+        """Puts the worst problems on top, as the verdict does."""
+        reasons = enumerate(health.verdict().reasons)
+        places = [When(check_name=each.check, subject=each.subject, then=place) for place, each in reasons]
+        return [*([Case(*places, default=len(places)).asc()] if places else []), "check_name", "subject"]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         return JudgedList

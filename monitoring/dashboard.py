@@ -18,6 +18,8 @@ from monitoring import charts
 from monitoring.checks import collect, health
 from monitoring.checks.diagnosis import Verdict
 from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN
+from monitoring.history import series
+from monitoring.metrics import recent
 from monitoring.redaction import without_contents
 from monitoring.transactions import listed, told
 from nodes.errors import BadRequest, NotFound, StoreError
@@ -26,6 +28,7 @@ from nodes.requests import FILTERS, NEWEST
 
 STATUS_S = 3.0
 KINDS = {OK: "good", UNKNOWN: "none", WARN: "busy", FAIL: "bad"}
+LOAD_S = 60
 PAGE = 25
 LAG_WORTH_TELLING = 100
 CHANGES_SHOWN = 14
@@ -49,7 +52,19 @@ def cluster() -> dict[str, Any]:
     """The cluster page."""
     sight = collect.status()
     shown = picture(sight.last, sight.last["clock_ms"] if sight.last else 0)
+    values = series.values_of(recent.window(LOAD_S, collect.node_samples()))
+    for node in shown["nodes"]:
+        node["load"] = _load(node["name"], values) if node["up"] else []
     return shown | {"verdict": verdict(health.verdict(sight)), "is_old": sight.status is None}
+
+
+def _load(node: str, values: series.Values) -> list[tuple[str, str]]:
+    """Returns the latency, CPU and memory of a node. A node that was no gateway lately has no latency."""
+    names = [f"{chart}:{node}" for chart in ("p50", "p99", "cpu", "memory")]
+    return [
+        (series.chart_of(name).title, series.text_of(name, values[name]) if name in values else "no data")
+        for name in names
+    ]
 
 
 def verdict(found: Verdict) -> dict[str, Any]:
@@ -61,6 +76,7 @@ def verdict(found: Verdict) -> dict[str, Any]:
 
     reasons = [
         since(reason.since)
+        | {"check": reason.check}
         | {"kind": KINDS[reason.state], "headline": reason.headline, "advice": reason.advice, "words": reason.words}
         for reason in found.reasons
     ]

@@ -11,6 +11,7 @@ from __future__ import annotations
 from django.db import models
 
 from monitoring.checks import verdicts
+from monitoring.history.models import Rollup as Rollup
 from monitoring.invariants.models import Invariant as Invariant
 
 STATE_CHOICES = [(state, state) for state in verdicts.STATES]
@@ -69,6 +70,7 @@ class Standing(models.Model):
     recent = models.CharField(max_length=1000)
 
     class Meta:
+        verbose_name = "health check"
         constraints = [models.UniqueConstraint(fields=["check_name", "subject"], name="one_standing_per_subject")]
         ordering = ["check_name", "subject"]
 
@@ -89,6 +91,7 @@ class Flip(models.Model):
     told_at = models.DateTimeField(null=True, blank=True)
 
     class Meta:
+        verbose_name = "health event"
         indexes = [models.Index(fields=["at"])]
         ordering = ["-id"]
 

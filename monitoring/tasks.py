@@ -18,6 +18,7 @@ from kombu.exceptions import OperationalError
 from monitoring.alerts import notify
 from monitoring.checks import record, runs, signs
 from monitoring.checks.health import RUN_CHECK, SELFCHECK
+from monitoring.history import rollup, store
 from monitoring.invariants import checking
 from monitoring.metrics import recent, scrape
 from monitoring.models import Flip
@@ -44,8 +45,9 @@ def run_invariants() -> None:
 
 @shared_task(name="monitoring.scrape")
 def collect_metrics() -> None:
-    """Stores the current samples of the cluster."""
-    recent.keep(scrape.of_cluster())
+    """Stores the current samples of the cluster, and adds them to the history."""
+    kept = recent.keep(scrape.of_cluster())
+    rollup.add_scrape(int(kept.at.timestamp()))
 
 
 @shared_task(name="monitoring.thin")
@@ -53,6 +55,7 @@ def thin() -> None:
     """Delete what is too old, and most of what is not new."""
     record.thin(timezone.now())
     verdict.thin(timezone.now())
+    store.thin()
 
 
 @shared_task(name=SELFCHECK, bind=True)

@@ -6,12 +6,16 @@ from django.urls import path
 from django.views.generic import RedirectView
 
 from monitoring import views
+from monitoring.history import views as history
 
 app_name = "monitoring"
 urlpatterns = [
     path("", RedirectView.as_view(pattern_name="monitoring:cluster")),
     path("cluster/", views.cluster, name="cluster"),
     path("cluster/live/", views.cluster_live, name="cluster-live"),
+    path("history/", history.history, name="history"),
+    path("history/live/", history.history_live, name="history-live"),
+    path("history/minute/", history.minute, name="minute"),
     path("transactions/", views.transactions, name="transactions"),
     path("transactions/live/", views.transactions_live, name="transactions-live"),
     path("transactions/<str:id>/", views.transaction, name="transaction"),

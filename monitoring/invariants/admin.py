@@ -69,7 +69,10 @@ class InvariantAdmin(GuardedAdmin):
     has_add_permission = has_delete_permission = has_change_permission
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        return status.invariants().order_by("-enabled", "-is_broken", "name")
+        return status.invariants()
+
+    def get_ordering(self, request: HttpRequest) -> list[str]:
+        return ["-enabled", "-is_broken", "name"]
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> tuple[str, ...]:
         return ("last_check", "result", "error") if obj else ()

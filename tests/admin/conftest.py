@@ -31,6 +31,9 @@ class FakeCluster:
     def transactions(self, filter: str, limit: int, after: str) -> Any:
         return self._answer("transactions", (filter, limit, after))
 
+    def metrics(self, timeout: float) -> list[Any]:
+        return []
+
     def trace(self, id: str) -> Any:
         return self._answer("trace", id)
 

@@ -66,7 +66,9 @@ def test_the_root_and_the_admin_lead_to_the_cluster_page(admin_client: Client, c
 def test_the_navigation_begins_with_the_pages_of_the_store(admin_client: Client, cluster: FakeCluster) -> None:
     text = admin_client.get("/admin/cluster/").content.decode()
     links = re.findall(r'<a href="(/admin/[a-z/]*)" class="flex h-', text)
-    assert links[:2] == ["/admin/cluster/", "/admin/transactions/"]
+    assert links[:2] == ["/admin/cluster/", "/admin/txstore/operation/"]
+    assert len(links) == len(set(links))
+    assert "/admin/transactions/" in links
     assert "/admin/auth/user/" in links
 
 

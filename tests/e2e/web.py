@@ -96,10 +96,10 @@ class WebServer:
         self._worker: subprocess.Popen[bytes] | None = None
         self._beat: subprocess.Popen[bytes] | None = None
 
-    def manage(self, *arguments: str) -> str:
+    def manage(self, *arguments: str, timeout: float = 60) -> str:
         """What `manage.py` prints, on this server's home."""
         command = [sys.executable, str(ROOT / "manage.py"), *arguments]
-        ended = subprocess.run(command, env=self._environment, capture_output=True, text=True, timeout=60)
+        ended = subprocess.run(command, env=self._environment, capture_output=True, text=True, timeout=timeout)
         assert ended.returncode == 0, ended
         return ended.stdout
 

@@ -17,6 +17,9 @@ class FakeCluster:
     def status(self, wide: bool, timeout: float) -> Any:
         return self._answer("status")
 
+    def metrics(self, timeout: float) -> list[Any]:
+        return []
+
     def submit(self, request: Any) -> Any:
         return self._answer("submit")
 

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from monitoring.checks.record import Run, record
 from monitoring.checks.verdicts import OK, Sample
-from monitoring.models import Standing
+from monitoring.models import CheckResult, Standing
 
 STANDINGS = "/admin/monitoring/standing/"
 LISTS = [
@@ -50,3 +50,10 @@ def test_the_verdict_stands_above_each_list(admin_client, path):
     answer = admin_client.get(path)
     assert 'data-state="unknown"' in answer.content.decode()
     assert "Some checks have had no result since" in text_of(answer)
+
+
+def test_the_list_of_health_checks_has_the_worst_on_top(admin_client, told):
+    for check, state in (("canary", "ok"), ("disk_space", "warn"), ("replica_lag", "fail")):
+        CheckResult.objects.create(check_name=check, at=timezone.now(), took_ms=1, state=state, run=check)
+        Standing.objects.create(check_name=check, subject="n1", state=state, since=timezone.now(), recent=state)
+    assert [row.state for row in admin_client.get(STANDINGS).context["cl"].result_list] == ["fail", "warn", "ok"]

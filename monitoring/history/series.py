@@ -1,0 +1,140 @@
+"""Defines the charts, and computes their series from the metrics. A series is named `chart:label`, such as `cpu:n1`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+from monitoring.checks.verdicts import STATES
+from monitoring.metrics.window import Found, Window
+
+Values = dict[str, float]
+RATE, P50, P99, LARGEST, SUM = "rate", "p50", "p99", "largest", "sum"
+UNITS = {
+    "rate": [(1, "/s")],
+    "seconds": [(1, " s"), (0.001, " ms")],
+    "bytes": [(1 << 30, " GiB"), (1 << 20, " MiB")],
+    "cores": [(0.01, " %")],
+    "count": [(1, "")],
+}
+"""The scales of each unit with their suffixes, largest first. The charts' script uses them too."""
+
+
+@dataclass(frozen=True)
+class Chart:
+    """A chart has one series for each value of the label `by`, and one for the whole cluster if `has_total`.
+
+    A change below `floor` is never unusual; a chart without a floor has no baseline. `merge` combines the values of
+    a period. A sparse series is zero while it is absent."""
+
+    title: str
+    metric: str
+    statistic: str
+    unit: str
+    by: str = ""
+    floor: float = 0.0
+    merge: Callable[[Sequence[float]], float] = fmean
+    has_total: bool = False
+    is_sparse: bool = False
+    where: dict[str, str] | None = None
+
+    def read(self, window: Window, by: Sequence[str]) -> Found:
+        if self.statistic == RATE:
+            return window.rates(self.metric, by, self.where)
+        if self.statistic in (P50, P99):
+            return window.quantiles(0.5 if self.statistic == P50 else 0.99, self.metric, by, self.where)
+        return window.values(self.metric, by, self.where, merge=sum if self.statistic == SUM else max)
+
+
+DURATION = "txstore_transaction_duration_seconds"
+CHARTS = {
+    "commits": Chart(
+        "Throughput", "txstore_transactions_total", RATE, "rate", by="kind", floor=0.5, where={"outcome": "committed"}
+    ),
+    "aborts": Chart(
+        "Aborts", "txstore_aborts_total", RATE, "rate", by="cause", floor=0.1, has_total=True, is_sparse=True
+    ),
+    "p50": Chart("Latency p50", DURATION, P50, "seconds", by="node", floor=0.002),
+    "p99": Chart("Latency p99", DURATION, P99, "seconds", by="node", floor=0.01),
+    "lock_wait": Chart("Lock wait p99", "txstore_lock_wait_seconds", P99, "seconds", floor=0.01),
+    "blocking": Chart(
+        "Lock waits",
+        "txstore_lock_blocking_seconds",
+        LARGEST,
+        "seconds",
+        by="table",
+        floor=0.1,
+        merge=max,
+        is_sparse=True,
+    ),
+    "in_doubt": Chart("Transactions in doubt", "txstore_in_doubt_transactions", SUM, "count", floor=5, merge=max),
+    "in_doubt_age": Chart(
+        "Oldest transaction in doubt", "txstore_in_doubt_oldest_seconds", LARGEST, "seconds", floor=0.5, merge=max
+    ),
+    "lag": Chart("Replica lag", "txstore_replica_lag_entries", LARGEST, "count", by="node", floor=100, merge=max),
+    "fsync": Chart("Disk sync p99", "txstore_journal_sync_duration_seconds", P99, "seconds", by="node", floor=0.01),
+    "loop": Chart("Event loop delay p99", "txstore_event_loop_delay_seconds", P99, "seconds", by="node", floor=0.01),
+    "cpu": Chart("CPU", "process_cpu_seconds_total", RATE, "cores", by="node", floor=0.05),
+    "memory": Chart("Memory", "process_resident_memory_bytes", LARGEST, "bytes", by="node", floor=32 << 20, merge=max),
+    "disk": Chart("Free disk space", "txstore_disk_free_bytes", LARGEST, "bytes", by="node", floor=64 << 20, merge=min),
+    "leaders": Chart("Groups led", "txstore_replica_is_leader", SUM, "count", by="node", merge=min),
+    "up": Chart("Nodes that answer", "txstore_node_up", SUM, "count", merge=min),
+    "health": Chart("Worst health check", "txstore_health_check_state", LARGEST, "state", merge=max),
+}
+
+
+def values_of(window: Window) -> Values:
+    """Returns the value of every series that the window has."""
+    return {
+        f"{name}:{labels[0][1] if labels else ''}": value
+        for name, chart in CHARTS.items()
+        for by in [[chart.by], *([[]] if chart.has_total else [])]
+        for labels, value in chart.read(window, by).items()
+    }
+
+
+def chart_of(series: str) -> Chart:
+    return CHARTS[series.partition(":")[0]]
+
+
+def label_of(series: str) -> str:
+    return series.partition(":")[2]
+
+
+def names_in(periods: Iterable[Values]) -> list[str]:
+    """Returns the series of these periods, without those of charts that only another version of txstore has."""
+    return sorted(name for name in set().union(*periods) if name.partition(":")[0] in CHARTS)
+
+
+def column(series: str, periods: dict[int, Values]) -> dict[int, float]:
+    """Returns the values of one series by time."""
+    if chart_of(series).is_sparse:
+        return {at: values.get(series, 0.0) for at, values in periods.items() if values.get("up:")}
+    return {at: values[series] for at, values in periods.items() if series in values}
+
+
+def merged(periods: Sequence[Values]) -> Values:
+    """Combines consecutive periods into one."""
+    found = {}
+    for name in names_in(periods):
+        chart = chart_of(name)
+        found[name] = chart.merge([each.get(name, 0.0) for each in periods if chart.is_sparse or name in each])
+    return found
+
+
+def title_of(series: str) -> str:
+    """Returns a name such as "Lock waits on accounts" or "Aborts (wounded)"."""
+    chart, label = chart_of(series), label_of(series)
+    if not label:
+        return chart.title
+    return f"{chart.title} on {label}" if chart.by in ("node", "table") else f"{chart.title} ({label})"
+
+
+def text_of(series: str, value: float) -> str:
+    """Returns a value with its unit, such as "4.2 ms"."""
+    unit = chart_of(series).unit
+    if unit == "state":
+        return STATES[round(value)]
+    scale, suffix = next((each for each in UNITS[unit] if value >= each[0]), UNITS[unit][-1])
+    return f"{float(f'{value / scale:.3g}'):,.10g}{suffix}"

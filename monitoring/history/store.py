@@ -1,0 +1,78 @@
+"""Reads and writes the history. One row holds all series of a period, so a page reads a few hundred rows at most.
+
+Old rows are deleted by count and not by age, so a clock that jumps ahead deletes nothing.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any
+
+import msgspec
+from django.db.models import QuerySet
+
+from monitoring.history.models import Anomaly, Picture, Rollup
+from monitoring.history.series import Values
+
+STEP, MINUTE, TEN_MINUTES, HOUR, DAY = 5, 60, 600, 3_600, 86_400
+KEPT_S = {STEP: HOUR, MINUTE: 14 * DAY, TEN_MINUTES: 14 * DAY, HOUR: 400 * DAY}
+ANOMALIES_KEPT = 20_000
+
+
+class Period(msgspec.Struct, array_like=True):
+    """The value of each series, and the bounds of its usual range where one is known."""
+
+    values: Values
+    lows: Values = {}
+    highs: Values = {}
+
+
+def pack(content: Any) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(content))
+
+
+def write(width_s: int, start_s: int, period: Period) -> None:
+    """Stores a period. It replaces one of the same time, as after the clock was set back."""
+    row = Rollup(width_s=width_s, start_s=start_s, data=pack(period))
+    Rollup.objects.bulk_create(
+        [row], update_conflicts=True, unique_fields=["width_s", "start_s"], update_fields=["data"]
+    )
+
+
+def read(width_s: int, since_s: int, until_s: int) -> dict[int, Period]:
+    """Returns the periods that start from `since_s` on and before `until_s`, by their start, oldest first."""
+    rows = Rollup.objects.filter(width_s=width_s, start_s__gte=since_s, start_s__lt=until_s).order_by("start_s")
+    return {
+        start_s: msgspec.msgpack.decode(zlib.decompress(data), type=Period)
+        for start_s, data in rows.values_list("start_s", "data")
+    }
+
+
+def minutes(wanted: range) -> dict[int, Values]:
+    """Returns the values of these minutes since 1970."""
+    periods = read(MINUTE, wanted.start * MINUTE, wanted.stop * MINUTE)
+    return {start_s // MINUTE: period.values for start_s, period in periods.items()}
+
+
+def picture(width_s: int, start_s: int) -> dict[str, Any] | None:
+    row = Picture.objects.filter(width_s=width_s, start_s=start_s).first()
+    return msgspec.msgpack.decode(zlib.decompress(row.data)) if row else None
+
+
+def is_thinned(width_s: int, at_s: int) -> bool:
+    """Returns whether periods of this width have been deleted from the time after `at_s`."""
+    rows = Rollup.objects.filter(width_s=width_s)
+    return not rows.filter(start_s__lte=at_s).exists() and rows.count() >= KEPT_S[width_s] // width_s
+
+
+def thin() -> None:
+    """Deletes the oldest rows beyond those that are kept."""
+    for width_s, kept_s in KEPT_S.items():
+        for model in (Rollup, Picture):
+            _keep_newest(model.objects.filter(width_s=width_s), kept_s // width_s)
+    _keep_newest(Anomaly.objects.all(), ANOMALIES_KEPT)
+
+
+def _keep_newest(rows: QuerySet[Any], count: int) -> None:
+    for id in rows.order_by("-id").values_list("id", flat=True)[count : count + 1]:
+        rows.filter(id__lte=id).delete()
