@@ -25,6 +25,7 @@ from monitoring.transactions import listed, told
 from nodes.errors import BadRequest, NotFound, StoreError
 from nodes.ids import node_name
 from nodes.requests import FILTERS, NEWEST
+from nodes.workload import Search
 
 STATUS_S = 3.0
 KINDS = {OK: "good", UNKNOWN: "none", WARN: "busy", FAIL: "bad"}
@@ -89,9 +90,13 @@ def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
     which = query.get("filter", NEWEST)
     which = which if which in FILTERS else NEWEST
     after = query.get("after", "")
-    frame = {"filter": which, "is_first": not after, "query": urlencode({"filter": which})}
+    terms = {name: query[name].strip() for name in Search.__struct_fields__ if may_read and query.get(name)}
+    frame = {"filter": which, "is_first": not after, "query": urlencode({"filter": which, **terms})}
+    frame |= {"terms": terms, "search": urlencode(terms)}
     try:
-        page = collect.cluster().transactions(which, PAGE, after)
+        page = collect.cluster().transactions(which, PAGE, after, search=Search(**terms))
+    except BadRequest as error:
+        return frame | {"error": str(error), "is_refused": True, "rows": []}
     except StoreError as error:
         return frame | {"error": str(error), "rows": []}
     return frame | listed(page if may_read else without_contents(page), which, time.time_ns() // 1_000)

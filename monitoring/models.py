@@ -13,6 +13,7 @@ from django.db import models
 from monitoring.checks import verdicts
 from monitoring.history.models import Rollup as Rollup
 from monitoring.invariants.models import Invariant as Invariant
+from monitoring.workload.models import UsageCursor as UsageCursor
 
 STATE_CHOICES = [(state, state) for state in verdicts.STATES]
 

@@ -17,8 +17,11 @@ MENU = {
         ("History", "monitoring", "monitoring:history"),
     ),
     "Workload": (
+        ("Running now", "play_circle", "monitoring:running"),
         ("Transactions", "receipt_long", "monitoring:transactions"),
         ("In doubt", "hourglass", "doubts"),
+        ("Statements", "leaderboard", "monitoring:statements"),
+        ("Tables", "table", "monitoring:tables"),
     ),
     "Health": (
         ("Health checks", "monitor_heart", "admin:monitoring_standing_changelist"),

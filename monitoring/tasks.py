@@ -6,6 +6,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -16,13 +17,15 @@ from django.utils import timezone
 from kombu.exceptions import OperationalError
 
 from monitoring.alerts import notify
-from monitoring.checks import record, runs, signs
+from monitoring.checks import collect, record, runs, signs
 from monitoring.checks.health import RUN_CHECK, SELFCHECK
 from monitoring.history import rollup, store
 from monitoring.invariants import checking
 from monitoring.metrics import recent, scrape
 from monitoring.models import Flip
 from monitoring.selfcheck import verdict
+from monitoring.workload import record as usage
+from nodes.errors import StoreError
 
 logger = logging.getLogger(__name__)
 _checking = threading.Lock()
@@ -50,11 +53,19 @@ def collect_metrics() -> None:
     rollup.add_scrape(int(kept.at.timestamp()))
 
 
+@shared_task(name="monitoring.copy_statistics")
+def copy_statistics() -> None:
+    """Copies the statistics of statements and tables. If the cluster is down, the health checks report that."""
+    with suppress(StoreError):
+        usage.copy(collect.cluster(), timezone.now())
+
+
 @shared_task(name="monitoring.thin")
 def thin() -> None:
     """Delete what is too old, and most of what is not new."""
     record.thin(timezone.now())
     verdict.thin(timezone.now())
+    usage.thin(timezone.now())
     store.thin()
 
 

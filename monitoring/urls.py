@@ -7,6 +7,7 @@ from django.views.generic import RedirectView
 
 from monitoring import views
 from monitoring.history import views as history
+from monitoring.workload import views as workload
 
 app_name = "monitoring"
 urlpatterns = [
@@ -16,6 +17,11 @@ urlpatterns = [
     path("history/", history.history, name="history"),
     path("history/live/", history.history_live, name="history-live"),
     path("history/minute/", history.minute, name="minute"),
+    path("running/", workload.running_page, name="running"),
+    path("running/live/", workload.running_live, name="running-live"),
+    path("statements/", workload.statements, name="statements"),
+    path("tables/", workload.tables, name="tables"),
+    path("tables/live/", workload.tables_live, name="tables-live"),
     path("transactions/", views.transactions, name="transactions"),
     path("transactions/live/", views.transactions_live, name="transactions-live"),
     path("transactions/<str:id>/", views.transaction, name="transaction"),

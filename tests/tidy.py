@@ -20,6 +20,7 @@ FLOORS = {
     "nodes.ids": 0,
     "nodes.errors": 0,
     "nodes.requests": 0,
+    "nodes.workload": 0,
     "nodes.json_values": 0,
     "nodes.metrics": 0,
     "nodes.core": 1,

@@ -20,7 +20,8 @@ from txstore.api.endpoints import (
     transactions,
 )
 from txstore.api.endpoints import nodes as members
-from txstore.pages import docs, doubts, group, nodes
+from txstore.api.endpoints.running import RunningView
+from txstore.pages import docs, doubts, group, nodes, running
 from txstore.web.metrics import metrics
 
 admin.autodiscover()
@@ -53,6 +54,7 @@ urlpatterns = [
     path("api/v1/transactions/<str:id>/rollback", open_transactions.RollbackView.as_view()),
     path("api/v1/transactions/<str:id>/savepoints", open_transactions.SavepointsView.as_view()),
     path("api/v1/transactions/<str:id>/savepoints/<str:name>/rollback", open_transactions.RollbackToView.as_view()),
+    path("api/v1/running", RunningView.as_view()),
     path("api/v1/cluster", cluster.ClusterView.as_view()),
     path("api/v1/groups/<str:group>/leader", cluster.LeaderView.as_view()),
     path("api/v1/nodes", members.NodesView.as_view()),
@@ -74,6 +76,7 @@ urlpatterns = [
     path("metrics", metrics),
     path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
+    path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),
     path("admin/in-doubt/", include(DOUBT_PAGES)),
     path("admin/", include(PASSWORD_PAGES)),
     path("admin/", include("monitoring.urls")),

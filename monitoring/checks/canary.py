@@ -20,8 +20,9 @@ from monitoring.checks.verdicts import FAIL, OK
 from nodes.client import Cluster
 from nodes.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
 from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement
+from nodes.workload import CANARY_TABLE
 
-TABLE = "txstore_canary"
+TABLE = CANARY_TABLE
 ROWS = 8
 BUDGET_S, STEP_S = 8.0, 3.0
 NO_TABLE, TABLE_EXISTS = "42P01", "42P07"

@@ -10,8 +10,8 @@ It decides nothing itself: requests go to `submission`, interactive transactions
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable
-from datetime import datetime, timedelta
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Self, TypeVar
 from uuid import UUID
@@ -19,6 +19,8 @@ from uuid import UUID
 import msgspec
 
 from nodes import ids
+from nodes.client import arguments
+from nodes.client.arguments import Age, Past
 from nodes.client.asker import Asker
 from nodes.client.exchange import Answer
 from nodes.client.pool import Limits, Pool
@@ -26,10 +28,11 @@ from nodes.client.questions import Question, ask, ask_fate
 from nodes.client.session import Interactive, retried
 from nodes.client.statements import Params, Rows, Steps, listed, statement
 from nodes.client.submission import Submission
-from nodes.client.surroundings import Address, Surroundings
-from nodes.errors import BadRequest, NotFound, ResultsLost
+from nodes.client.surroundings import Surroundings
+from nodes.errors import BadRequest, NotFound, ResultsLost, Unavailable
 from nodes.metrics.samples import Sample
 from nodes.requests import (
+    ABORTED,
     NEWEST,
     Commits,
     Fate,
@@ -47,12 +50,11 @@ from nodes.requests import (
 )
 from nodes.wire import protocol
 from nodes.wire.credentials import CLIENT, OPERATOR, Credential
+from nodes.workload import Search, Workload, is_transaction
 
 TABLES_A_QUESTION = 500
 
 T = TypeVar("T")
-Past = str | int | datetime | timedelta
-Age = float | timedelta
 
 
 class Calls:
@@ -90,7 +92,7 @@ class Calls:
         are open; a call that finds none free waits for one. An idle connection is kept for `idle_timeout` seconds. A
         node that does not answer within `connect_timeout` seconds is passed over."""
         credential = Credential.given(OPERATOR if is_operator else CLIENT, secret)
-        nodes = [_address(part.strip()) for part in addresses.split(",")]
+        nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
         limits = Limits(max_connections, idle_timeout, connect_timeout)
         return cls(Pool(nodes, credential, surroundings or cls._surroundings(), limits), timeout)
 
@@ -136,7 +138,7 @@ class Calls:
         and `max_staleness`, of SELECTs alone, and `session_token`: as in `query`."""
         steps = listed(statements, expect_rows)
         return await self.submit(
-            self._request(steps, timeout, idempotency_key, as_of, _staleness_ms(max_staleness), session_token)
+            self._request(steps, timeout, idempotency_key, as_of, arguments.staleness_ms(max_staleness), session_token)
         )
 
     async def query(
@@ -154,7 +156,7 @@ class Calls:
         `max_staleness`, in seconds or a timedelta: it may be so old, and replicas near by answer where they can; 0: it
         is not. `session_token`: that of a reply, or of rows; all that it had seen and done is seen."""
         request = self._request(
-            [statement(sql, params)], timeout, "", as_of, _staleness_ms(max_staleness), session_token
+            [statement(sql, params)], timeout, "", as_of, arguments.staleness_ms(max_staleness), session_token
         )
         request.read_only = True
         reply = await self.submit(request)
@@ -172,7 +174,7 @@ class Calls:
         numbered: a statement whose answer is lost is Unavailable, and it may have been done. NotFound for what is no
         id."""
         seconds = self._seconds(timeout)
-        return Interactive(self._asker, lambda: seconds, id=_checked_id(id, is_key_taken=False))
+        return Interactive(self._asker, lambda: seconds, id=arguments.checked_id(id, is_key_taken=False))
 
     async def run(
         self, function: Callable[..., Awaitable[T]], *args: Any, timeout: float | None = None, **kwargs: Any
@@ -186,12 +188,16 @@ class Calls:
         """What became of a transaction, by its id or its key, from any node; NotFound for what is no id of this
         cluster, and for a key of which nothing is known. `since`, of a key: a time, or a timestamp that the cluster
         gave, from before it was first sent; it is then *expired* if its record may be gone."""
-        return await ask_fate(self._asker, _checked_id(id), False, self._seconds(timeout), _timestamp(since))
+        return await ask_fate(
+            self._asker, arguments.checked_id(id), False, self._seconds(timeout), arguments.timestamp(since)
+        )
 
     async def fence(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> Fate:
         """The same, and afterwards it is committed or will never be: with a key for as long as its record is kept. An
         expired key is not fenced."""
-        return await ask_fate(self._asker, _checked_id(id), True, self._seconds(timeout), _timestamp(since))
+        return await ask_fate(
+            self._asker, arguments.checked_id(id), True, self._seconds(timeout), arguments.timestamp(since)
+        )
 
     async def status(self, wide: bool = True, timeout: float | None = None) -> dict[str, Any]:
         """Nodes, groups, leaders, lag. `wide`: the node that is asked asks all others, too."""
@@ -201,20 +207,49 @@ class Calls:
         """Returns the samples of all nodes that answer, each with the label `node` (docs/metrics.md)."""
         return (await self._ask(lambda number, ms: protocol.AskMetrics(number), protocol.MetricsAre, timeout)).samples
 
+    async def running(self, timeout: float | None = None) -> Workload:
+        """Returns the oldest requests and open transactions of each node in `running`, and their `locks`."""
+        return await self._workload(lambda number, ms: protocol.AskRunning(number), timeout)
+
+    async def cancel(self, id: str, timeout: float | None = None) -> bool:
+        """Ends the transaction or read that `running` lists under `id`. Returns False if that came too late: the
+        transaction has committed, or the read is over. Only its user and operators may end it."""
+        fate = await self.fence(id, timeout) if is_transaction(id) else None
+        found = await self._workload(lambda number, ms: protocol.Cancel(number, id), timeout)
+        if fate is None and found.silent and not found.running:
+            raise Unavailable(f"n{found.silent[0]} did not answer, so the read may still run there; ask again")
+        return bool(found.running) if fate is None else fate.state == ABORTED
+
+    async def statistics(self, after: Mapping[int, int] | None = None, timeout: float | None = None) -> Workload:
+        """Returns recent statistics in `periods`. `after` maps nodes to the last period that the caller has."""
+        return await self._workload(lambda number, ms: protocol.AskStatistics(number, dict(after or {})), timeout)
+
+    async def table_sizes(self, timeout: float | None = None) -> Workload:
+        """Returns the last measured `sizes`, and starts a new measurement if one is due. The first call finds none."""
+        return await self._workload(lambda number, ms: protocol.AskSizes(number), timeout)
+
     async def transactions(
-        self, filter: str = NEWEST, limit: int = 50, after: str = "", timeout: float | None = None
+        self,
+        filter: str = NEWEST,
+        limit: int = 50,
+        after: str = "",
+        timeout: float | None = None,
+        search: Search | None = None,
     ) -> Transactions:
-        """A page of what the nodes remember: `newest`, `slow`, `aborted` or `in_doubt` ones; `after` is the `next` of
-        the page before it. BadRequest for another filter, limit or cursor."""
-        answer = await self._ask(
-            lambda number, ms: protocol.AskTransactions(number, filter, limit, after), protocol.TransactionsAre, timeout
-        )
-        return answer.page
+        """Returns a page of the `newest`, `slow`, `aborted` or `in_doubt` transactions that the nodes remember.
+        `after` is the `next` of the previous page. Raises BadRequest for a wrong filter, limit, cursor or search."""
+
+        def question(number: int, ms: int) -> protocol.AskTransactions:
+            if search is None or search == Search():
+                return protocol.AskTransactions(number, filter, limit, after)
+            return protocol.SearchTransactions(number, filter, limit, after, search=search)
+
+        return (await self._ask(question, protocol.TransactionsAre, timeout)).page
 
     async def trace(self, id: str, timeout: float | None = None) -> Trace:
         """The steps of a transaction that the nodes remember, and its fate, by its id or its key; NotFound for what is
         no id of this cluster, and for a key under which nothing was committed."""
-        known = _checked_id(id)
+        known = arguments.checked_id(id)
         if ids.is_key(known):
             known = (await self.fate(known, timeout)).transaction
             if not known:
@@ -300,6 +335,9 @@ class Calls:
             )
         ).tables
 
+    async def _workload(self, question: Question, timeout: float | None) -> Workload:
+        return (await self._ask(question, protocol.WorkloadIs, timeout)).workload
+
     async def _ask(self, question: Question, answer: type[Answer], timeout: float | None) -> Answer:
         """A question that may be asked any number of times; `question` as in `questions`."""
         return await ask(self._asker, question, answer, self._seconds(timeout))
@@ -319,7 +357,9 @@ class Calls:
             except ValueError as error:
                 raise BadRequest(f"{error}; nothing was asked") from error
         timeout_ms = round(self._seconds(timeout) * 1000)
-        return Request(statements, timeout_ms, None, str(key), _past(as_of), staleness_ms, _token(session_token))
+        return Request(
+            statements, timeout_ms, None, str(key), arguments.past(as_of), staleness_ms, arguments.token(session_token)
+        )
 
     def _seconds(self, timeout: float | None) -> float:
         if timeout is None:
@@ -329,64 +369,7 @@ class Calls:
         return timeout
 
 
-def _address(text: str) -> Address:
-    host, colon, port = text.rpartition(":")
-    if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise ValueError(f"{text!r} is not host:port")
-    return host.strip("[]"), int(port)
-
-
 def _only_result(reply: Reply) -> Result:
     if reply.results_lost:
         raise ResultsLost("the transaction is committed, its answer was lost", transaction=reply.id)
     return reply.results[0]
-
-
-def _checked_id(id: str, is_key_taken: bool = True) -> str:
-    try:
-        ids.key_of(id) if is_key_taken and ids.is_key(id) else ids.from_text(id)
-    except ValueError as error:
-        raise NotFound(f"no such transaction: {error}") from error
-    return id
-
-
-def _past(as_of: Past) -> str:
-    """In words, as a request has it."""
-    if isinstance(as_of, timedelta):
-        if as_of < timedelta(0):
-            raise BadRequest(f"`as_of` says how long ago, so {as_of!r} would lie ahead; nothing was asked")
-        return f"-{as_of // timedelta(milliseconds=1)}ms"
-    if isinstance(as_of, datetime):
-        if as_of.tzinfo is None:
-            raise BadRequest("`as_of` must say its time zone; nothing was asked")
-        return as_of.isoformat()
-    return str(as_of)
-
-
-def _token(token: int | str) -> int:
-    """Also as REST gives it. BadRequest for what is none."""
-    try:
-        number = int(token)
-    except (TypeError, ValueError):
-        number = -1
-    if not 0 <= number < 1 << 63:
-        raise BadRequest(f"{token!r:.40} is no session token; nothing was asked")
-    return number
-
-
-def _staleness_ms(age: Age) -> int:
-    """BadRequest for what is no time that passes; at least a millisecond for what is above 0."""
-    seconds = age.total_seconds() if isinstance(age, timedelta) else age
-    if not 0 <= seconds < math.inf:
-        raise BadRequest(f"`max_staleness` is a number of seconds from 0 on, not {age}; nothing was asked")
-    return math.ceil(seconds * 1000)
-
-
-def _timestamp(since: int | datetime) -> int:
-    if isinstance(since, int):
-        if since < 0:
-            raise BadRequest(f"{since} is no timestamp; nothing was asked")
-        return since
-    if since.tzinfo is None:
-        raise BadRequest("`since` must say its time zone; nothing was asked")
-    return ids.timestamp_at(since)

@@ -26,7 +26,7 @@ from nodes.gateway.statements import Statements
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Stop, Task
 from nodes.requests import ACTIVE, MOST_STALENESS_MS, UNDECIDED, Reply, Request
-from nodes.runtime.messages import AskGateway, GatewayTells, Relay, Relayed
+from nodes.runtime.messages import AskGateway, GatewayTells, LockWaited, Relay, Relayed
 
 MAX_STATEMENTS = 1_000
 MAX_TEXT = 200_000  # characters of different statements; planning them takes half a second
@@ -47,6 +47,7 @@ class Gateway:
         self.attempts = attempts = Attempts(surroundings, catalog, self._deadlines)
         self.inquiries = Inquiries(surroundings, catalog, self._number)
         self.statements = Statements(surroundings, catalog, self.inquiries, self._deadlines)
+        self.statistics = self.statements.statistics
         self.reads = Reads(surroundings, self._number, lambda: attempts.heard, attempts.hear)
         self.sessions = Sessions(surroundings, attempts, self.statements, self.admit)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
@@ -57,6 +58,7 @@ class Gateway:
             Held: self.sessions.on_held,
             Relay: lambda sender, message: self.sessions.relays.on_relay(message),
             Relayed: lambda sender, message: self.sessions.relays.on_relayed(message),
+            LockWaited: lambda sender, message: self.statistics.waited(message),
             InDoubt: self._on_in_doubt,
             AskGateway: self._on_ask_gateway,
         }
@@ -108,6 +110,7 @@ class Gateway:
         seconds = (self.surroundings.world.clock_us() - one_shot.begun_us) / 1e6
         outcome = end.info.code if isinstance(end, StoreError) else end.state
         self.surroundings.counts.finished(one_shot.kind, outcome, seconds)
+        self.statistics.ran(one_shot.bounds, one_shot.user, seconds, is_failed=isinstance(end, StoreError))
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._live[one_shot.user] -= 1
             on_end(end)
@@ -135,6 +138,7 @@ class Gateway:
         self.inquiries.tick()
         self.sessions.tick()
         self._deadlines.tick()
+        self.statistics.tick(self.surroundings.now)
 
     def _on_refused(self, sender: int, message: Refused) -> None:
         self.attempts.receive(sender, message)

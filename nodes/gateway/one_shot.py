@@ -34,6 +34,7 @@ from nodes.reports.trace import Record
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results
 from nodes.runtime.messages import CHANGED_NOTHING
 from nodes.sql.bound import Bound
+from nodes.workload import CANARY_TABLE
 
 if TYPE_CHECKING:
     from nodes.gateway.gateway import Gateway
@@ -54,6 +55,7 @@ class OneShot:
         self.user = user
         self.id = ""  # of the newest attempt
         self.kind, self.begun_us = "write", gateway.surroundings.world.clock_us()
+        self.read_id, self.begun_at = "", gateway.surroundings.now  # for the list of running work
         self.bounds: list[Bound] = []
         self.task: Task | None = None
         self._keyed = keyed(request, user)
@@ -187,12 +189,22 @@ class OneShot:
         self.id, self._results = ids.to_text(txn), None
         self._age = self._age or ages.undated(txn)
         number = 1 if self._record is None else self._record.attempt + 1
-        self._record = record = around.trace.begin(txn, number, list(parts), self.request.statements, self._record)
+        self._record = record = around.trace.begin(
+            txn,
+            number,
+            list(parts),
+            self.request.statements,
+            self._record,
+            is_canary=self.bounds[0].kept == CANARY_TABLE,
+        )
+        record.add_locks(self.bounds)
         if self._on_named is not None:
             self._on_named(self.id)
+        self._gateway.statistics.current[txn] = self.bounds
         ended: Future[End] = Future()
         attempts.begin(Attempt(txn, self._age, parts, deadline, around, accept=self._on_votes, then=ended.resolve))
         end = await ended
+        del self._gateway.statistics.current[txn]
         self._age = attempts.running.pop(txn).age
         if self._checking is not None and not isinstance(end, Committed):
             self._checking.cancel(Unavailable("the attempt has ended"))  # its rows must not reach the next attempt
@@ -228,6 +240,7 @@ class OneShot:
                 error, cause = attempts.failure(end)
                 code, words = error.info.code, error.info.message
             around.counts.abort(cause)
+            self._gateway.statistics.aborted(self.bounds, self.user)
             around.trace.end(record, ABORTED, code=code, cause=words)
             attempts.note_end(record.txn, ABORTED, words)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from nodes import ids
@@ -17,6 +18,7 @@ from nodes.gateway.refusals import IDLE, ROLLED_BACK
 from nodes.gateway.statements import parts_of
 from nodes.gateway.tasks import Future, Task
 from nodes.reports import activity
+from nodes.reports.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results, Statement
 from nodes.sql.bound import Bound
 from nodes.sql.schema import CATALOG_TABLE
@@ -40,6 +42,7 @@ class OpenTransaction:
         self.session = Session(txn, age, HOME, around, on_lost=lambda refusal: self._on_outcome(Aborted(refusal)))
         self.record = around.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
         self.begun_at = self.used_at = around.now
+        self.last: list[Statement] = []  # the beginning of its current or last statements
         self.seq, self.verb = 0, RUN
         self.is_busy = self.is_over = False
         self._is_failed = self._is_numbered = False
@@ -79,7 +82,9 @@ class OpenTransaction:
             self._refuse_if_failed("go back to a savepoint, or roll back")
             self._sessions.admit(Request(message.statements, message.timeout_ms))
             self.record.add_statements(message.statements)
-            self._task = Task(self._run(message.statements, deadline), self._on_ran)
+            self.last = [Statement(each.sql[:STATEMENT_CHARACTERS]) for each in message.statements[:STATEMENTS_KEPT]]
+            on_ran = partial(self._on_ran, self._around.world.clock_us())
+            self._task = Task(self._run(message.statements, deadline), on_ran)
         elif message.verb == COMMIT:
             self._commit(deadline)
         elif message.verb == ROLLBACK:
@@ -114,6 +119,8 @@ class OpenTransaction:
         while True:
             bounds = await statements.plan(texts, self._now_us, self.user, deadline)
             _refuse_catalog_locks(bounds)
+            self.record.add_locks(bounds)
+            statements.statistics.current[self.txn] = bounds
             rows, refusal = await self._ask_shards(bounds, deadline)
             if refusal is None:
                 return await statements.merge(bounds, rows, self.user, deadline)
@@ -129,8 +136,13 @@ class OpenTransaction:
             self.record.shards = sorted(self.session.shards)
         return answer
 
-    def _on_ran(self, results: Results | StoreError) -> None:
+    def _on_ran(self, begun_us: int, results: Results | StoreError) -> None:
         """Keeps what the statements did, or reports that they failed and changed nothing."""
+        statistics = self._sessions.statements.statistics
+        bounds, seconds = statistics.current.pop(self.txn, []), (self._around.world.clock_us() - begun_us) / 1e6
+        statistics.ran(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
+        if isinstance(results, StoreError):
+            statistics.aborted(bounds, self.user)
         if self.is_over:
             return
         if isinstance(results, StoreError):

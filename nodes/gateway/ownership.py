@@ -12,7 +12,8 @@ meets neither the record nor the request of the first.
 from __future__ import annotations
 
 from nodes import ids
-from nodes.errors import Forbidden
+from nodes.errors import Forbidden, NotFound, StoreError
+from nodes.workload import owner_of
 
 PROGRAM = 0
 EVERYBODY = -1  # an operator; no client can say this of itself
@@ -24,6 +25,15 @@ def foreign(txn: bytes, user: int) -> Forbidden | None:
         return None
     words = "the transaction belongs to another user, so nothing was done: begin one of your own"
     return Forbidden(f"{words}; an operator can end this one, by a rollback or a fence", transaction=ids.to_text(txn))
+
+
+def may_not_cancel(id: str, user: int) -> StoreError | None:
+    """Returns the refusal if `id` is malformed or names a request of another user."""
+    try:
+        is_allowed = user in (EVERYBODY, owner_of(id))
+    except ValueError as error:
+        return NotFound(f"no such request: {error}")
+    return None if is_allowed else Forbidden("the request belongs to another user, so only an operator can end it")
 
 
 def key_of(text: str, user: int) -> bytes:

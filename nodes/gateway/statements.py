@@ -21,6 +21,7 @@ from nodes.gateway.inquiries import Inquiries
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future
 from nodes.helpers.tasks import MergeRows, decode_rows
+from nodes.reports.statistics import Statistics
 from nodes.requests import Results, Statement
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.patience import HERE, TakesLong
@@ -54,6 +55,7 @@ class Statements:
         self, surroundings: Surroundings, catalog: Catalog, inquiries: Inquiries, deadlines: Deadlines
     ) -> None:
         self.plans = PlanCache()
+        self.statistics = Statistics(surroundings.node, surroundings.boot, catalog.table_of)
         self._surroundings = surroundings
         self._catalog = catalog
         self._inquiries = inquiries
@@ -92,7 +94,11 @@ class Statements:
         results = _merge_here(bounds, rows)
         if results is None:
             encoded = {shard: each if isinstance(each, Raw) else Raw(_encode(each)) for shard, each in rows.items()}
-            results = await self._in_helper(MergeRows(bounds, encoded), user, deadline)
+            results, counts = await self._in_helper(MergeRows(bounds, encoded), user, deadline)
+        else:
+            counts = [result.row_count for result in results]
+        for number, bound in enumerate(bounds):
+            bound.row_count = counts[number]
         return results
 
     def _refresh_catalog(self, deadline: int) -> Future[None]:

@@ -63,7 +63,7 @@ class Group:
         self.store = store
         self.transfer = Transfer(self, stores, driver.boot << 40)
         self.comparison = Comparison(self)
-        self.lock_waits = LockWaits(driver.counts.lock_waits, driver.world.steady_ms)
+        self.lock_waits = LockWaits(self, driver.counts.lock_waits, driver.world.steady_ms)
         self.elections_won = 0
         self.node = driver.node
         self.served_epoch = 0
@@ -158,7 +158,7 @@ class Group:
         """What is applied again after a restart happened at another time: it is not noted."""
         if self.applied_slot >= self._recovered_slot:
             self.driver.trace.note(step, txn, self.group, detail)
-            self.lock_waits.on_step(step, txn, detail)
+            self.lock_waits.on_step(self.machine, step, txn, detail)
 
     # -- driven by the node
 

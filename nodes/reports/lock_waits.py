@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nodes.core.host import Machine
+from nodes import ids
+from nodes.core.host import GATEWAY, Host, Machine
 from nodes.core.txn import steps
 from nodes.core.txn.participant import Participant
 from nodes.core.txn.shard import Shard
 from nodes.core.txn.states import LOCKING
 from nodes.metrics.samples import Histogram
+from nodes.runtime.messages import LockWaited
 
 
 def participant_of(machine: Machine) -> Participant | None:
@@ -22,19 +24,21 @@ def participant_of(machine: Machine) -> Participant | None:
 
 
 class LockWaits:
-    """Adds each finished wait to `histogram`, in seconds."""
+    """Adds each finished wait to `histogram`, in seconds, and reports it to the transaction's gateway."""
 
-    def __init__(self, histogram: Histogram, steady_ms: Callable[[], int]) -> None:
+    def __init__(self, host: Host, histogram: Histogram, steady_ms: Callable[[], int]) -> None:
         self.waiters: dict[bytes, int] = {}  # transaction -> when its wait began
         self._blockers: dict[bytes, int] = {}  # transaction -> when it first made another one wait
-        self._histogram, self._steady_ms = histogram, steady_ms
+        self._statements: dict[bytes, int] = {}  # transaction -> the number of its statement that waits
+        self._host, self._histogram, self._steady_ms = host, histogram, steady_ms
 
-    def on_step(self, step: str, txn: bytes, detail: object) -> None:
+    def on_step(self, machine: Machine, step: str, txn: bytes, detail: object) -> None:
         if step == steps.WAITS:
             now_ms = self._steady_ms()
             self.waiters.setdefault(txn, now_ms)
             if isinstance(detail, tuple):
                 self._blockers.setdefault(detail[0], now_ms)
+                self._statements[txn] = _waiting_statement(machine, txn, detail[-1])
         elif txn in self.waiters:
             self._end(txn)
 
@@ -61,4 +65,17 @@ class LockWaits:
         return 0.0, 0
 
     def _end(self, txn: bytes) -> None:
-        self._histogram.observe((self._steady_ms() - self.waiters.pop(txn)) / 1_000)
+        waited_ms, statement = self._steady_ms() - self.waiters.pop(txn), self._statements.pop(txn, 0)
+        self._histogram.observe(waited_ms / 1_000)
+        if waited_ms:
+            self._host.send(ids.node_of(txn), GATEWAY, LockWaited(txn, statement, waited_ms))
+
+
+def _waiting_statement(machine: Machine, txn: bytes, wanted: object) -> int:
+    """Returns the statement that planned the wanted lock, or else the transaction's first one on this shard."""
+    participant = participant_of(machine)
+    fragments = participant.active[txn].fragments if participant and txn in participant.active else []
+    for fragment in fragments:
+        if any((lock.table, lock.key) == wanted for lock in fragment.locks):
+            return fragment.statement
+    return fragments[0].statement if fragments else 0

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from nodes import ids
 from nodes.core.membership import Members, NodeFacts
 from nodes.errors import NotFound, StoreError, Unavailable
@@ -16,6 +18,7 @@ from nodes.metrics.samples import Sample
 from nodes.replicas.driver import Driver
 from nodes.reports import commits, doubts, status, transactions
 from nodes.reports.trace import STEPS_KEPT
+from nodes.reports.workload import WorkloadReport, merged
 from nodes.requests import IN_DOUBT, Commits, Fate, Trace, Transactions
 from nodes.runtime.messages import (
     AskNodeCommits,
@@ -31,11 +34,13 @@ from nodes.runtime.messages import (
     NodeTraceIs,
     NodeTransactionsAre,
 )
-from nodes.wire.protocol import AskCommits
+from nodes.wire.protocol import AskCommits, WorkloadIs, WorkloadQuestion
+from nodes.workload import Search, Workload
 
 WAIT_S = 0.75  # well below SILENCE_S, after which a client turns to another node
 REMARKABLE_TICKS = 20  # one a second: each costs every node a look through its ring
 FATE_WAIT_MS = 1_000
+ANSWERS = (NodeStatusIs, NodeTransactionsAre, NodeTraceIs, NodeDoubtsAre, NodeCommitsAre, NodeMetricsAre, WorkloadIs)
 
 Answers = dict[int, Any]
 
@@ -69,6 +74,7 @@ class Survey:
         self._around, self._time = around, time
         self._driver = driver
         self._asked: dict[int, tuple[Answers, Callable[[Answers], None], int]] = {}
+        self._workload = WorkloadReport()
         self._numbers = 0
         self._ticks = 0
         self._began_at = self._time()
@@ -102,13 +108,31 @@ class Survey:
 
         self._ask(AskNodeMetrics, NodeMetricsAre(0, self._around.own_metrics()), merge)
 
+    def workload(self, question: WorkloadQuestion, then: Callable[[Workload], None]) -> None:
+        """Passes the question on to all nodes, and merges their answers."""
+
+        def merge(answers: Answers) -> None:
+            silent = [node for node in self._nodes() if node not in answers]
+            then(merged([answers[node].workload for node in sorted(answers)], silent))
+
+        self._ask(lambda number: replace(question, number=number), self._own_workload(question), merge)
+
+    def _own_workload(self, question: WorkloadQuestion) -> WorkloadIs:
+        driver = self._driver()
+        return WorkloadIs(question.number, Workload() if driver is None else self._workload.answer(driver, question))
+
     def newcomer(self, node: int, then: Callable[[NodeFacts | None], None]) -> None:
         """What a node says of itself that asks any of the others, or this one, to be let in."""
         own = NodeStatusIs(0, self._around.own_status(True))
         self._ask(AskNodeStatus, own, lambda told: then(status.newcomer((each.status for each in told.values()), node)))
 
     def transactions(
-        self, which: str, limit: int, after: str, then: Callable[[Transactions | StoreError], None]
+        self,
+        which: str,
+        limit: int,
+        after: str,
+        then: Callable[[Transactions | StoreError], None],
+        search: Search | None = None,
     ) -> None:
         """The page of all nodes; BadRequest for a filter, limit or cursor that is none."""
         driver = self._driver()
@@ -116,6 +140,8 @@ class Survey:
             transactions.check(which, limit, after)
             if driver is None:
                 raise not_founded()
+            if search is not None:
+                transactions.matcher(driver, which, search)
         except StoreError as error:
             then(error)
             return
@@ -127,8 +153,8 @@ class Survey:
                 then(page)
 
         self._ask(
-            lambda number: AskNodeTransactions(number, which, limit, after),
-            _transactions(driver, AskNodeTransactions(0, which, limit, after)),
+            lambda number: AskNodeTransactions(number, which, limit, after, search),
+            _transactions(driver, AskNodeTransactions(0, which, limit, after, search)),
             lambda answers: told(transactions.merged(answers, self._nodes(), which, limit, after)),
         )
 
@@ -196,6 +222,8 @@ class Survey:
             self._around.tell(peer, NodeStatusIs(message.number, self._around.own_status(True)))
         elif isinstance(message, AskNodeMetrics):
             self._around.tell(peer, NodeMetricsAre(message.number, self._around.own_metrics()))
+        elif isinstance(message, WorkloadQuestion):
+            self._around.tell(peer, self._own_workload(message))
         elif isinstance(message, AskNodeTransactions):
             if driver is not None:
                 self._around.tell(peer, _transactions(driver, message))
@@ -208,9 +236,7 @@ class Survey:
         elif isinstance(message, AskNodeDoubts):
             if driver is not None:
                 self._around.tell(peer, _doubts(driver, message))
-        elif isinstance(
-            message, NodeStatusIs | NodeTransactionsAre | NodeTraceIs | NodeDoubtsAre | NodeCommitsAre | NodeMetricsAre
-        ):
+        elif isinstance(message, ANSWERS):
             self._on_answer(peer, message)
         else:
             return False
@@ -295,7 +321,7 @@ class Survey:
 
 
 def _transactions(driver: Driver, asked: AskNodeTransactions) -> NodeTransactionsAre:
-    found = transactions.of_node(driver, asked.filter, asked.limit, asked.after)
+    found = transactions.of_node(driver, asked.filter, asked.limit, asked.after, asked.search)
     return NodeTransactionsAre(asked.number, found, driver.trace.since_us)
 
 

@@ -23,7 +23,9 @@ from nodes import ids
 from nodes.core.paxos.ballots import node_of
 from nodes.core.txn import messages, steps
 from nodes.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, Step, Transaction
+from nodes.sql.bound import Bound
 
+LOCKS_KEPT, CANARIES_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
 RING_EVENTS = RING_NOTES = 10_000
 NEWEST_KEPT, ABORTED_KEPT, SLOW_KEPT = 1_000, 500, 100
 SLOW_KEPT_US = 3_600_000_000  # the slowest of an hour are kept for the next one, too
@@ -56,7 +58,7 @@ class Record:
 
     __slots__ = (
         "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "elsewhere", "left_out", "retried_as",
-        "shards", "state", "statements", "steps", "txn",
+        "locks", "shards", "state", "statements", "steps", "txn",
     )  # fmt: skip
 
     def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int) -> None:
@@ -71,6 +73,19 @@ class Record:
         self.statements: list[tuple[str, tuple[type, ...]]] = []
         self.steps: list[Event] = []
         self.elsewhere: list[Step] = []
+        self.locks: list[int] = []  # hashes of (table, key), so that a search finds keys although no value is kept
+
+    def add_locks(self, bounds: list[Bound]) -> None:
+        for bound in bounds:
+            for fragment in bound.fragments.values():
+                for lock in fragment.locks:
+                    if len(self.locks) >= LOCKS_KEPT:
+                        return
+                    self.locks.append(hash((lock.table, lock.key)))
+
+    def mentions(self, words: str) -> bool:
+        """Returns whether the beginning of its statements contains `words`, which are in lower case."""
+        return not words or words in "\n".join([sql for sql, _ in self.statements])[:CHARACTERS_SEARCHED].lower()
 
     def add_statements(self, statements: Iterable[Statement]) -> None:
         """The texts that were run; also later, for a transaction that gets its statements one by one."""
@@ -108,6 +123,7 @@ class Trace:
         self._notes: deque[tuple[bytes, Step]] = deque(maxlen=RING_NOTES)
         self._records: dict[bytes, Record] = {}
         self._newest: deque[Record] = deque()
+        self._canaries: deque[Record] = deque()  # they would push the users' transactions out of the newest
         self._aborted: deque[Record] = deque(maxlen=ABORTED_KEPT)
         self._distinct: dict[tuple[str, ...], Record] = {}
         self._slow = Slowest()
@@ -130,13 +146,20 @@ class Trace:
         self._notes.extend(notes)
 
     def begin(
-        self, txn: bytes, attempt: int, shards: list[str], statements: Iterable[Statement], before: Record | None
+        self,
+        txn: bytes,
+        attempt: int,
+        shards: list[str],
+        statements: Iterable[Statement],
+        before: Record | None,
+        is_canary: bool = False,
     ) -> Record:
         """An attempt has its id; `before` is the request's last one."""
-        if len(self._newest) >= NEWEST_KEPT:
-            self._retire(self._newest.popleft())
+        newest = self._canaries if is_canary else self._newest
+        if len(newest) >= (CANARIES_KEPT if is_canary else NEWEST_KEPT):
+            self._retire(newest.popleft())
         record = self._records[txn] = Record(txn, attempt, shards, self._clock_us())
-        self._newest.append(record)
+        newest.append(record)
         record.add_statements(statements)
         record.steps.append((record.begun_us, steps.BEGUN, txn, "", (attempt, ids.home_of(txn))))
         if before is not None:
@@ -159,7 +182,8 @@ class Trace:
         now = record.ended_us = self._clock_us()
         record.state, record.commit_ts, record.code, record.cause = state, commit_ts, code, cause
         record.steps.append((now, steps.ANSWERED, record.txn, "", state))
-        is_slow = self._slow.offer(now, now - record.begun_us, record)
+        is_routine = now - record.begun_us < REMARKABLE_AFTER_US and record in self._canaries
+        is_slow = not is_routine and self._slow.offer(now, now - record.begun_us, record)
         if state == ABORTED:
             self._aborted.append(record)
         if is_slow or state == ABORTED:
@@ -180,14 +204,18 @@ class Trace:
         records = self._newest[0].begun_us if len(self._newest) == NEWEST_KEPT else self._started_us
         return max(events, records)
 
-    def transactions(self, which: str, most: int, after: Rank) -> list[Transaction]:
-        """Of this gateway's attempts (newest, slow or aborted): the first ones behind the rank `after`."""
+    def transactions(
+        self, which: str, most: int, after: Rank, matches: Callable[[Record], bool] | None = None
+    ) -> list[Transaction]:
+        """Returns the first newest, slow or aborted attempts behind `after`. A search of the newest looks at all."""
         found: Iterable[Record] = self._newest
         if which == SLOW:
             found = self._slow.records()
         elif which == ABORTED:
             found = self._aborted
-        ranked = ((record.rank(which), record) for record in found)
+        elif matches is not None:
+            found = dict.fromkeys([*self._records.values(), *self._aborted, *self._slow.records()])
+        ranked = ((record.rank(which), record) for record in found if matches is None or matches(record))
         first = heapq.nlargest(most, (one for one in ranked if one[0] < after), key=itemgetter(0))
         return [record.told() for _, record in first]  # telling costs: only those that are asked for
 

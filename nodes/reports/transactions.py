@@ -6,16 +6,23 @@ several nodes stand in the order of the nodes' own clocks.
 
 from __future__ import annotations
 
+import csv
+from collections.abc import Callable
 from typing import Any
 
 from nodes import ids
-from nodes.errors import BadRequest
+from nodes.errors import BadRequest, StoreError
 from nodes.replicas.driver import Driver
 from nodes.reports import doubts
-from nodes.reports.trace import Rank
+from nodes.reports.trace import Rank, Record
 from nodes.requests import FILTERS, IN_DOUBT, MOST_TRANSACTIONS, SLOW, Fate, Step, Trace, Transaction
 from nodes.requests import Transactions as Page
+from nodes.sql import keys
+from nodes.sql.schema import TableDef
+from nodes.sql.types import check_text, from_text
+from nodes.workload import Search
 
+SEARCH_CHARACTERS = 200
 FIRST_PAGE: Rank = (1 << 80, b"")
 
 
@@ -47,11 +54,37 @@ def rank(transaction: Transaction, which: str) -> Rank:
     return (transaction.duration_us if which == SLOW else transaction.begun_us), txn
 
 
-def of_node(driver: Driver, which: str, limit: int, after: str) -> list[Transaction]:
+def matcher(driver: Driver, which: str, search: Search) -> Callable[[Record], bool]:
+    """Returns the test for records. Raises BadRequest for a search that no transaction can match."""
+    if which == IN_DOUBT:
+        raise BadRequest("transactions in doubt cannot be searched: use another filter")
+    if max(len(search.statement), len(search.table), len(search.key)) > SEARCH_CHARACTERS:
+        raise BadRequest(f"a search term has at most {SEARCH_CHARACTERS} characters")
+    table = driver.catalog.table(search.table)
+    if table is None and (search.table or search.key):
+        raise BadRequest(f"there is no table {search.table!r}" if search.table else "a search by key needs a table")
+    words, lock = search.statement.lower(), None if table is None else hash((table.id, _key(table, search.key)))
+    return lambda record: (lock is None or lock in record.locks) and record.mentions(words)
+
+
+def _key(table: TableDef, text: str) -> bytes:
+    types = [table.columns[number].type for number in table.primary_key]
+    texts = next(csv.reader(check_text(text).splitlines(), skipinitialspace=True), [])
+    if len(texts) > len(types):
+        raise BadRequest(f"the key has {len(texts)} values, and the primary key of {table.name} has {len(types)}")
+    values = [from_text(value, kind) for value, kind in zip(texts, types, strict=False)]
+    return keys.encode(types[: len(values)], values) if values else b""
+
+
+def of_node(driver: Driver, which: str, limit: int, after: str, search: Search | None = None) -> list[Transaction]:
     """At most `limit` that follow the cursor, and one more if there are more."""
     if which == IN_DOUBT:
         return _page(doubts.of_node(driver), which, limit + 1, rank_of_cursor(after))
-    return driver.trace.transactions(which, limit + 1, rank_of_cursor(after))
+    try:
+        matches = None if search is None else matcher(driver, which, search)
+    except StoreError:  # the node that was asked has a newer or an older catalog
+        return []
+    return driver.trace.transactions(which, limit + 1, rank_of_cursor(after), matches)
 
 
 def _page(found: list[Transaction], which: str, limit: int, after: Rank) -> list[Transaction]:

@@ -14,7 +14,7 @@ from nodes.core.roster import ADD, Order
 from nodes.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, fault
 from nodes.gateway.attempts import HOME
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.ownership import EVERYBODY, PROGRAM
+from nodes.gateway.ownership import EVERYBODY, PROGRAM, may_not_cancel
 from nodes.gateway.questions import deadline_after
 from nodes.network.connection import Connection
 from nodes.reports import listing, notes
@@ -36,6 +36,7 @@ from nodes.wire.protocol import (
     AskTransactions,
     Begin,
     Call,
+    Cancel,
     ChangeNodes,
     CommitsAre,
     Done,
@@ -49,6 +50,7 @@ from nodes.wire.protocol import (
     NotesKept,
     Opened,
     Ran,
+    SearchTransactions,
     ShardsAre,
     StatusIs,
     TablesAre,
@@ -57,6 +59,8 @@ from nodes.wire.protocol import (
     TransactionsAre,
     TransferLeader,
     Within,
+    WorkloadIs,
+    WorkloadQuestion,
 )
 
 _RUNNING = (Call, Begin, Within)  # what runs statements; all else is a question
@@ -95,7 +99,7 @@ class Clients:
             _send(connection, Failed(message.number, BadRequest(words).info))
             return
         if connection.role == OPERATOR:
-            if isinstance(message, Within | AskFate) and message.user == PROGRAM:
+            if isinstance(message, Within | AskFate | Cancel) and message.user == PROGRAM:
                 message.user = EVERYBODY
         elif isinstance(message, _ORDERS):
             words = "only operators may ask for this: it takes their credential, not that of clients; nothing happened"
@@ -149,6 +153,10 @@ class Clients:
             self._on_change_nodes(gateway, connection, message)
         elif isinstance(message, AskCommits):
             self._survey.list_commits(message, self._sender(connection, message.number, CommitsAre))
+        elif isinstance(message, Cancel) and (refusal := may_not_cancel(message.id, message.user)) is not None:
+            _send(connection, Failed(message.number, refusal.info))
+        elif isinstance(message, WorkloadQuestion):
+            self._survey.workload(message, self._sender(connection, message.number, WorkloadIs))
         elif isinstance(message, KeepNotes):
             _on_notes(gateway, connection, message)
         else:
@@ -158,7 +166,8 @@ class Clients:
     def _on_survey(self, connection: Connection, message: AskTransactions | AskTrace) -> None:
         if isinstance(message, AskTransactions):
             then = self._sender(connection, message.number, TransactionsAre)
-            self._survey.transactions(message.filter, message.limit, message.after, then)
+            search = message.search if isinstance(message, SearchTransactions) else None
+            self._survey.transactions(message.filter, message.limit, message.after, then, search)
         else:
             self._survey.trace(message.id, self._sender(connection, message.number, TraceIs))
 

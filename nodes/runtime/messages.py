@@ -22,7 +22,8 @@ from nodes.metrics.samples import Sample
 from nodes.requests import Commits, Decision, Reply, Result, Step, Transaction
 from nodes.wire.codec import Codec
 from nodes.wire.frames import MAX_NODE_BYTES
-from nodes.wire.protocol import FromClient, ToClient, Within
+from nodes.wire.protocol import FromClient, ToClient, Within, WorkloadIs, WorkloadQuestion
+from nodes.workload import Search
 
 _log = logging.getLogger("txstore.node")
 
@@ -77,6 +78,7 @@ class AskNodeTransactions(msgspec.Struct, array_like=True, tag=70):
     filter: str
     limit: int
     after: str
+    search: Search | None = None
 
 
 class NodeTransactionsAre(msgspec.Struct, array_like=True, tag=71):
@@ -215,6 +217,14 @@ class AskGateway(msgspec.Struct, array_like=True, tag=85):
     fenced: bool = False
 
 
+class LockWaited(msgspec.Struct, array_like=True, tag=146):
+    """A shard's leader reports a finished lock wait to the transaction's gateway, for its statistics."""
+
+    txn: bytes
+    statement: int
+    waited_ms: int
+
+
 CHANGED_NOTHING = "it changed nothing"
 
 
@@ -231,6 +241,7 @@ NodeQuestion = (
     AskNodeStatus | NodeStatusIs | AskNodeTransactions | NodeTransactionsAre | AskNodeTrace | NodeTraceIs
     | AskNodeDoubts | NodeDoubtsAre | AskNodeCommits | NodeCommitsAre | AskNodeMetrics | NodeMetricsAre
     | HandOver | LedBy | MembersAre | CarryOut | RosterIs | Relay | Relayed | AskGateway | GatewayTells
+    | WorkloadQuestion | WorkloadIs | LockWaited
 )  # fmt: skip
 NodeMessage = (
     raft.Message | paxos.Message | txn.Message | transfer.Message | comparison.Message | founding.Message | NodeQuestion

@@ -42,6 +42,8 @@ class Bound(msgspec.Struct, array_like=True):
     reads_only: bool = False
     from_json: bool = False
     kept: str = ""
+    text: str = ""  # normalized, for the statistics
+    row_count: int = 0  # known after the merge
 
     def __post_init__(self) -> None:
         if self.expect_rows >= 0 and len(self.fragments) == 1:

@@ -23,6 +23,7 @@ from nodes.sql.ddl import SYSTEM_TABLE, DdlPlan, plan_alter, plan_create, plan_d
 from nodes.sql.expressions import only
 from nodes.sql.inserts import plan_insert
 from nodes.sql.names import identifier, syntax_error
+from nodes.sql.normalize import normalized
 from nodes.sql.parse import Parsed, parse
 from nodes.sql.schema import TableDef
 from nodes.sql.select import plan_select
@@ -204,7 +205,7 @@ class PlanCache:
         (measured: 40 to 100 bytes for each character)."""
         self._size = size
         self._characters = characters
-        self._plans: OrderedDict[tuple[str, int], Plan] = OrderedDict()
+        self._plans: OrderedDict[tuple[str, int], tuple[Plan, str]] = OrderedDict()
         self.misses = 0
 
     def count(self) -> int:
@@ -213,12 +214,12 @@ class PlanCache:
     def has(self, sql: str, catalog: Catalog) -> bool:
         return (sql, catalog.version) in self._plans
 
-    def get(self, sql: str, catalog: Catalog) -> Plan:
-        """The plan of `sql`, from the cache or made now; StoreError as `plan`."""
+    def get(self, sql: str, catalog: Catalog) -> tuple[Plan, str]:
+        """Returns the plan of `sql` and its normalized text. Raises the errors of `plan`."""
         key = (sql, catalog.version)
         found = self._plans.get(key)
         if found is None:
-            found = self._plans[key] = plan(sql, catalog)
+            found = self._plans[key] = plan(sql, catalog), normalized(sql)
             self.misses += 1
             self._characters -= len(sql)
             while len(self._plans) > self._size or self._characters < 0:

@@ -37,11 +37,11 @@ def prepare(statements: Sequence[Statement], plans: PlanCache, catalog: Catalog,
 
 
 def _bind(number: int, statement: Statement, plans: PlanCache, catalog: Catalog, shards: int, now_us: int) -> Bound:
-    plan = plans.get(statement.sql, catalog)
+    plan, text = plans.get(statement.sql, catalog)
     if plan.arguments.has_bytes and not statement.from_json:
         plan.arguments.refuse_base64(statement.params)
     bound = plan.bind(number, statement.params, shards, statement.expect_rows, now_us)
-    bound.reads_only, bound.from_json = plan.reads_only, statement.from_json
+    bound.reads_only, bound.from_json, bound.text = plan.reads_only, statement.from_json, text
     if (name := _changed(plan)).startswith(KEPT) and not statement.of_program:
         bound.kept = name
     return bound

@@ -88,6 +88,16 @@ class StoreView:
         except BROKEN as error:
             raise failure(error) from error
 
+    def size_of(self, table: TableDef) -> tuple[int, int, int]:
+        """Returns rows, bytes, and bytes of old versions. A table without row ids has one cell for each row."""
+        sql = "SELECT total(ncell), total(pgsize) FROM dbstat('store', 1) WHERE name = ?"
+        try:
+            ((rows, size),) = self._connection.execute(sql, (table.physical,))
+            ((_, history),) = self._connection.execute(sql, (f"{table.physical}__history",))
+        except BROKEN as error:
+            raise failure(error) from error
+        return int(rows), int(size), int(history)
+
     # -- evaluate
 
     def evaluate(

@@ -31,6 +31,7 @@ from nodes.requests import (
     Trace,
     Transactions,
 )
+from nodes.workload import Search, Workload
 
 
 class Asked(msgspec.Struct, array_like=True, kw_only=True):
@@ -159,6 +160,12 @@ class AskTransactions(Asked, array_like=True, tag=20):
     after: str = ""
 
 
+class SearchTransactions(AskTransactions, array_like=True, kw_only=True, tag=145):
+    """Asks only for the transactions that match `search`."""
+
+    search: Search
+
+
 class TransactionsAre(msgspec.Struct, array_like=True, tag=21):
     number: int
     page: Transactions
@@ -261,11 +268,41 @@ class NodesAre(msgspec.Struct, array_like=True, tag=37):
     nodes: Nodes
 
 
+class AskRunning(Asked, array_like=True, tag=140):
+    number: int
+
+
+class AskStatistics(Asked, array_like=True, tag=141):
+    """`after` maps each node to the number of the last period that the client has."""
+
+    number: int
+    after: dict[int, int]
+
+
+class AskSizes(Asked, array_like=True, tag=142):
+    number: int
+
+
+class Cancel(Asked, array_like=True, tag=143):
+    """Stops the one-shot request with this id. The answer lists it if it was running."""
+
+    number: int
+    id: str
+
+
+class WorkloadIs(msgspec.Struct, array_like=True, tag=144):
+    number: int
+    workload: Workload
+
+
+WorkloadQuestion = AskRunning | AskStatistics | AskSizes | Cancel
+"""A node passes these on to all other nodes, and merges their answers (nodes/reports/workload.py)."""
+
 FromClient = (
     Call | Begin | Within | AskFate | AskStatus | AskTransactions | AskTrace | AskTables | AskShards | TransferLeader
-    | ChangeNodes | KeepNotes | AskCommits | AskMetrics
+    | ChangeNodes | KeepNotes | AskCommits | AskMetrics | WorkloadQuestion | SearchTransactions
 )  # fmt: skip
 ToClient = (
     Named | Done | Opened | Ran | Failed | FateIs | StatusIs | TransactionsAre | TraceIs | TablesAre | ShardsAre
-    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre
+    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre | WorkloadIs
 )  # fmt: skip

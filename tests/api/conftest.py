@@ -104,7 +104,7 @@ class FakeCluster:
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
         return self._answer("status", wide)
 
-    def transactions(self, filter: str, limit: int, after: str) -> Any:
+    def transactions(self, filter: str, limit: int, after: str, search: Any = None) -> Any:
         return self._answer("transactions", (filter, limit, after))
 
     def trace(self, id: str) -> Any:

@@ -23,7 +23,7 @@ TXN = ids.mint(1 << 20, 2, 1, 1, "c1", b"cluster 1")
 
 def new_gateway() -> Gateway:
     node: Any = SimpleNamespace(
-        now=0, boot=1, world=SimpleNamespace(clock_us=int), counts=Counts(), trace=Trace(1, lambda: 0)
+        node=1, now=0, boot=1, world=SimpleNamespace(clock_us=int), counts=Counts(), trace=Trace(1, lambda: 0)
     )
     return Gateway(node, Catalog())
 

@@ -105,7 +105,7 @@ class _Driver:
     def take_remarkable(self) -> Any:
         return self.remarkable.pop(0) if self.remarkable else None
 
-    def transactions(self, which: str, most: int, after: Any) -> list[Any]:
+    def transactions(self, which: str, most: int, after: Any, matches: None) -> list[Any]:
         return [TXN]
 
     def find(self, txn: bytes) -> tuple[Any, list[Any]]:

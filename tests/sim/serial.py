@@ -48,7 +48,7 @@ class SerialStore:
         bounds: list[Bound] = []
         for number, statement in enumerate(statements):
             try:
-                plan = self.plans.get(_ROW_LOCKS.sub("", statement.sql), self.catalog)
+                plan, _ = self.plans.get(_ROW_LOCKS.sub("", statement.sql), self.catalog)
                 bounds.append(plan.bind(number, statement.params, self.shards, statement.expect_rows))
             except StoreError as error:
                 return frozenset([told_error(error, number)])

@@ -33,7 +33,7 @@ def merged(count: int, from_json: bool) -> Any:
     fragments = {1: Fragment(0, "", [], [], [], False)}
     bound = Bound("select", fragments, Merge(), columns, -1, from_json=from_json)
     rows = msgspec.Raw(msgspec.msgpack.encode([ShardRows([ROW] * count, count)]))
-    answer = msgspec.msgpack.encode(MergeRows([bound], {"s1": rows}).run(None))
+    answer = msgspec.msgpack.encode(MergeRows([bound], {"s1": rows}).run(None)[0])
     (result,) = msgspec.msgpack.decode(answer, type=list[Result])
     return result
 

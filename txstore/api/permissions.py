@@ -14,6 +14,7 @@ from rest_framework.permissions import BasePermission
 from rest_framework.request import Request
 
 from nodes import ids
+from nodes.workload import owner_of
 from txstore.models import OPERATE, READ, WRITE
 
 Needs = dict[str, str | tuple[str, ...]]
@@ -42,7 +43,7 @@ class HasPermission(BasePermission):
 
 def ends_as_operator(user: AbstractUser, id: str) -> bool:
     """Is it another user's transaction, which this one may end as an operator? Never with a key: those are its own."""
-    if ids.is_key(id) or ids.owner_of(ids.from_text(id)) == user.pk:
+    if ids.is_key(id) or owner_of(id) == user.pk:
         return False
     return bool(user.has_perm(OPERATE))
 

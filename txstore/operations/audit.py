@@ -14,11 +14,11 @@ from typing import TypeVar
 
 from django.db import DatabaseError
 
-from nodes import ids
 from nodes.client import Cluster
 from nodes.errors import HAPPENED, StoreError
 from nodes.ids import node_name
 from nodes.requests import Fate, Leadership, Nodes
+from nodes.workload import owner_of
 from txstore import store
 from txstore.models import Operation
 
@@ -90,6 +90,17 @@ def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
     )
 
 
+def cancel(id: str, by: str, via: str) -> bool:
+    """Ends another user's transaction or read. Returns False if it had already finished."""
+    return _logged(
+        f"end {id[:80]}",
+        by,
+        via,
+        lambda: _for_owner(id).cancel(id),
+        lambda is_ended: "was ended" if is_ended else "had already finished",
+    )
+
+
 def parting(nodes: Nodes, node: int) -> str:
     """What is wanted of a node that was told to leave."""
     if node in nodes.gone:
@@ -105,7 +116,7 @@ def _ordered(ask: Callable[[Cluster], Answer]) -> Answer:
 
 def _for_owner(id: str) -> Cluster:
     """The cluster as the user asks it who began this transaction."""
-    return store.cluster().on_behalf_of(ids.owner_of(ids.from_text(id)))
+    return store.cluster().on_behalf_of(owner_of(id))
 
 
 def _logged(what: str, by: str, via: str, ask: Callable[[], Answer], words: Callable[[Answer], str]) -> Answer:

@@ -15,6 +15,7 @@ from txstore.api import fields
 from txstore.api.base import StoreView, endpoint
 from txstore.api.fields import Timestamp, about, matching, timestamp
 from txstore.api.permissions import ENDING, ends_as_operator
+from txstore.models import READ
 from txstore.operations import audit
 
 KEY_PATTERN = "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}"
@@ -23,6 +24,18 @@ IdOrKey = Annotated[
     matching(f"({fields.ID_PATTERN}|{KEY_PATTERN})"),
     Meta(title="transaction", description="A transaction id of this cluster, or the Idempotency-Key of a request."),
 ]
+
+
+RunningId = Annotated[
+    str,
+    matching(f"[rt]{fields.ID_PATTERN[1:]}"),
+    Meta(title="transaction", description="The id of a transaction, or of a read in the list of running work."),
+]
+
+
+class Ended(Struct):
+    id: RunningId
+    ended: Annotated[bool, about("False if the transaction had already committed, or the read was over.")]
 
 
 class Fate(Struct):
@@ -41,6 +54,14 @@ class Fate(Struct):
 
 
 class FateView(StoreView):
+    needs = {"GET": READ, "DELETE": (READ, *ENDING)}
+
+    @endpoint("end", "End a transaction or a read in progress", errors=(504,))
+    def delete(self, request: Request, id: RunningId) -> Ended:
+        if ends_as_operator(request.user, id):
+            return Ended(id, audit.cancel(id, request.user.get_username(), "REST"))
+        return Ended(id, store.on_behalf_of(request.user).cancel(id))
+
     @endpoint("fate", "Show whether a transaction committed", errors=(504,))
     def get(self, request: Request, id: IdOrKey) -> Fate:
         return Fate.of(store.on_behalf_of(request.user).fate(read_id(id)))

@@ -27,6 +27,9 @@ class TransactionQuery(PageQuery):
     limit: Annotated[int, Meta(ge=1, le=requests.MOST_TRANSACTIONS)] = 50
     after: Annotated[str, matching("-?[0-9]{1,30}[.]" + fields.ID_PATTERN, "the value in a page's `next`")] = ""
     filter: Literal[requests.FILTERS] = requests.NEWEST
+    statement: Annotated[str, Meta(max_length=200), about("Text that a statement contains.")] = ""
+    table: Annotated[str, Meta(max_length=200), about("A table that the transaction used.")] = ""
+    key: Annotated[str, Meta(max_length=200), about("A primary key in `table`, with commas between columns.")] = ""
 
 
 class StatementText(Struct):

@@ -17,6 +17,7 @@ from nodes import requests
 from nodes.errors import BadRequest, Forbidden
 from nodes.json_values import result_to_json, time_to_json
 from nodes.requests import ACTIVE, COMMITTED
+from nodes.workload import Search
 from txstore import store
 from txstore.api import examples, fields
 from txstore.api.base import StoreView, endpoint
@@ -179,7 +180,8 @@ class TransactionsView(StoreView):
 
     @endpoint("transactions", "List the transactions that the nodes remember")
     def get(self, request: Request, query: TransactionQuery) -> Transactions:
-        page = store.on_behalf_of(request.user).transactions(query.filter, query.limit, query.after)
+        search = Search(query.statement, query.table, query.key)
+        page = store.on_behalf_of(request.user).transactions(query.filter, query.limit, query.after, search=search)
         return Transactions.of(request.path, query, page)
 
     @endpoint(

@@ -1,0 +1,24 @@
+"""Template filters that write durations and ids as the other pages do."""
+
+from __future__ import annotations
+
+from django import template
+
+from monitoring import charts
+from monitoring.transactions import short
+from nodes.workload import is_transaction
+
+register = template.Library()
+register.filter("age", charts.age_text)
+register.filter("short_id", short)
+register.filter("is_transaction", is_transaction)
+
+
+@register.filter
+def duration(seconds: float) -> str:
+    return charts.duration_text(round(seconds * 1e6)) if seconds else "0"
+
+
+@register.filter
+def count(number: int) -> str:
+    return f"{number:,}"

@@ -1,0 +1,139 @@
+"""An engineer finds and ends what blocks a real cluster, and sees afterwards which statement and key it was."""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from nodes.client import Cluster
+from nodes.errors import BadRequest, Forbidden, TransactionAborted
+from nodes.workload import READING, Search
+from tests.e2e.browser import Window
+from tests.e2e.cluster import LocalCluster
+from tests.e2e.test_supervisor import eventually
+from tests.e2e.web import RestClient, WebServer
+
+WAIT_S = 60
+
+
+def make_table(client: Cluster, name: str, rows: int = 20) -> str:
+    """Returns the statement that changes one row."""
+    client.execute(f"CREATE TABLE {name} (id BIGINT PRIMARY KEY, balance BIGINT)")
+    client.execute_many([(f"INSERT INTO {name} VALUES ($1, 0)", [id]) for id in range(rows)])
+    return f"UPDATE {name} SET balance = balance + 1 WHERE id = $1"
+
+
+def waiting(client: Cluster) -> list[str]:
+    return [each.id for each in client.running().locks if each.blocker]
+
+
+def look_at(window: Window, name: str) -> None:
+    for window.width in (390, 1440):
+        window.page.set_viewport_size({"width": window.width, "height": 900})
+        window.page.reload()
+        window.shoot(name)
+        assert (window.overflow(), window.errors) == (0, [])
+
+
+def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
+    client: Cluster, web: WebServer, browser: Browser
+) -> None:
+    add = make_table(client, "accounts")
+    web.start_worker()
+    web.start_beat()
+    window = Window(browser, web.address, 1440, "light")
+    window.log_in(web.password)
+    page = window.page
+    for _ in range(10):
+        client.execute(add, [7])
+    with ThreadPoolExecutor() as threads, client.transaction() as root, client.transaction(WAIT_S) as middle:
+        root.query("SELECT balance FROM accounts WHERE id = 7 FOR UPDATE")
+        middle.execute(add, [2])
+        second = threads.submit(middle.execute, add, [7])
+        threads.submit(client.execute, add, [2], timeout=WAIT_S)
+        window.open("/admin/running/")
+        tree = page.locator("section", has_text="One transaction blocks 2 others")
+        expect(tree.locator(".tx-depth-0")).to_contain_text(re.compile("root cause.*idle in.*FOR UPDATE", re.S))
+        expect(tree.locator(".tx-depth-2")).to_contain_text("the row (id) = (2) of accounts")
+        look_at(window, "running")
+        page.get_by_label(f"End {root.id}").click()
+        page.get_by_role("button", name="End it").click()
+        expect(page.get_by_text("It was ended")).to_be_visible()
+        assert second.result().row_count == 1
+        assert client.fate(root.id).state == "aborted"
+        root.rollback()
+    window.open("/admin/txstore/operation/")
+    expect(page.get_by_text(f"end {root.id}")).to_be_visible()
+
+    def most_waiting() -> str:
+        window.open("/admin/statements/?order=lock_wait_s")
+        return " ".join(page.locator("ol.tx-card li").first.inner_text().split())
+
+    wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .* Calls 13 Rows 13 .* Lock waits [\d.]+ m?s"
+    eventually(lambda: re.match(wanted, most_waiting()), WAIT_S)
+    look_at(window, "statements")
+    window.open("/admin/tables/")
+    table = page.locator("section", has=page.get_by_role("heading", name="accounts"))
+    expect(table).to_contain_text(re.compile(r"It has 20 rows.*Hottest keys: 7 ", re.S))
+    look_at(window, "tables")
+    table.get_by_role("link").first.click()
+    expect(page.locator(".tx-line")).to_have_count(13)
+    look_at(window, "search")
+    eventually(lambda: client.transactions(search=Search("txstore_canary")).transactions, WAIT_S)
+    assert "txstore_canary" not in repr(client.transactions(limit=200))
+
+
+@pytest.mark.parametrize("rows", [[1], [1, 2, 3]], ids=["one shard", "several shards"])
+def test_a_waiting_write_is_ended_at_once_and_not_tried_again(client: Cluster, rows: list[int]) -> None:
+    add = make_table(client, f"ended{len(rows)}")
+    with ThreadPoolExecutor() as threads, client.transaction() as holder:
+        holder.execute(add, [1])
+        write = threads.submit(client.execute_many, [(add, [row]) for row in rows], timeout=WAIT_S)
+        (id,) = eventually(lambda: waiting(client))
+        assert client.cancel(id)
+        assert isinstance(write.exception(), TransactionAborted)
+    assert not client.cancel(holder.id)
+    assert client.query(f"SELECT id, balance FROM ended{len(rows)} WHERE balance > 0")[:] == [[1, 1]]
+
+
+def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
+    local_cluster: LocalCluster, client: Cluster, web: WebServer
+) -> None:
+    client.execute("CREATE TABLE texts (id BIGINT PRIMARY KEY, body TEXT)")
+    client.execute_many([("INSERT INTO texts VALUES ($1, $2)", [id, "a" * 200_000]) for id in range(12)])
+    sql, rest = "SELECT count(*) FROM texts WHERE body LIKE $1", RestClient(web.address, web.token)
+    with ThreadPoolExecutor() as threads, local_cluster.client(3) as other:
+        read = threads.submit(other.on_behalf_of(77).query, sql, ["%" + "a_" * 10_000 + "b%"], WAIT_S)
+
+        def listed() -> list[dict[str, str]]:
+            assert not read.done(), read.result()
+            found = rest.send("GET", "/api/v1/running")[2]["results"]
+            return [each for each in found if (each["statements"], each["state"]) == ([sql], READING)]
+
+        (found,) = eventually(listed)
+        assert (found["node"], found["user"]) == ("n3", "user 77")
+        with pytest.raises(Forbidden):
+            client.on_behalf_of(78).cancel(found["id"])
+        assert rest.send("DELETE", f"/api/v1/transactions/{found['id']}")[2]["ended"]
+        assert read.exception().info.sqlstate == "57014"
+        assert not client.on_behalf_of(77).cancel(found["id"])
+
+
+def test_transactions_are_found_by_statement_table_and_key(client: Cluster) -> None:
+    client.execute("CREATE TABLE lines (shop TEXT, number INT, PRIMARY KEY (shop, number))")
+    insert = "INSERT INTO lines VALUES ($1, $2)"
+    first, second, third = (client.execute_many([(insert, key)]).id for key in (["a, b", 1], ["a, b", 2], ["c", 1]))
+
+    def found(**terms: str) -> set[str]:
+        return {each.id for each in client.transactions(search=Search(**terms)).transactions}
+
+    assert found(statement="into LINES") == {first, second, third} <= found(table="lines")
+    assert found(table="lines", key='"a, b"') == {first, second}
+    assert found(table="lines", key="c, 1") == {third}
+    assert found(table="lines", key="c", statement="delete") == set()
+    for table, key in [("", "1"), ("nothing", ""), ("lines", "a, x"), ("lines", "a, 1, 2"), ("lines", "\0")]:
+        with pytest.raises(BadRequest):
+            found(table=table, key=key)

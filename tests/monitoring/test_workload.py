@@ -1,0 +1,95 @@
+"""The tree of waits, the stored statistics, and who may see them."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from django.contrib.auth.models import Permission, User
+from django.test import Client
+from django.utils import timezone
+
+from monitoring.workload import ranking, record, running, views
+from monitoring.workload.models import KeyUsage, StatementUsage
+from nodes import ids
+from nodes.workload import KeyCounts, Locks, Period, Running, ShardCounts, StatementCounts, Workload
+
+pytestmark = pytest.mark.django_db
+A, B, C, D = (ids.to_text(ids.mint(1 << 20, 1, 1, number, "c1", b"abc")) for number in range(4))
+DAY = timedelta(days=1)
+
+
+def waits(*pairs: tuple[str, str]) -> Workload:
+    listed = [Running(id, 1, 0, "executing", 100, ["secret"]) for id in (D, C, B)]
+    return Workload(listed, [Locks(id, "s1", 1, ["secret"], blocker, "secret") for id, blocker in pairs])
+
+
+def answering(*statements: StatementCounts, keys: tuple[KeyCounts, ...] = ()) -> Any:
+    period = Period(1, 1, list(statements), [ShardCounts("accounts", "s1", 1, 2)], list(keys))
+    return SimpleNamespace(statistics=lambda after: Workload(periods=[period]))
+
+
+def ranked(length: timedelta, order: str = "total_s") -> list[dict[str, Any]]:
+    return ranking.statements(ranking.Interval.around(timezone.now() - length, timezone.now()), order)
+
+
+def test_the_root_cause_comes_first_even_if_its_gateway_is_gone() -> None:
+    trees = running.trees(waits((C, B), (B, A), (A, "")))
+    shapes = [[(work.id, work.depth, work.blocks) for work in tree] for tree in trees]
+    assert shapes == [[(A, 0, 2), (B, 1, 1), (C, 2, 0)], [(D, 0, 0)]]
+
+
+def test_a_circle_of_waits_lists_each_member_once() -> None:
+    (tree,) = running.trees(waits((B, C), (C, D), (D, B)))
+    assert sorted(work.id for work in tree) == sorted([B, C, D])
+
+
+def test_statements_add_up_over_the_period_and_expire() -> None:
+    now = timezone.now()
+    record.copy(answering(StatementCounts("often", calls=9, total_s=3, longest_s=1)), now - 3 * DAY)
+    for longest_s in (2, 1):
+        record.copy(answering(StatementCounts("slow", calls=1, total_s=longest_s, longest_s=longest_s)), now)
+    assert [(row["calls"], row["mean_s"], row["longest_s"]) for row in ranked(DAY / 24)] == [(2, 1.5, 2)]
+    record.thin(now)
+    assert [row["text"] for row in ranked(7 * DAY, "calls")] == ["often", "slow"]
+    assert [row["text"] for row in ranked(7 * DAY, "mean_s")] == ["slow", "often"]
+    record.thin(now + 15 * DAY)
+    assert not StatementUsage.objects.exists()
+
+
+def test_a_period_that_two_workers_fetch_counts_once() -> None:
+    cluster = answering(StatementCounts("text", calls=1))
+
+    def overtaken(after: dict[int, int]) -> Workload:
+        record.copy(cluster, timezone.now())
+        return cluster.statistics(after)
+
+    record.copy(SimpleNamespace(statistics=overtaken), timezone.now())
+    assert [row["calls"] for row in ranked(DAY)] == [1]
+
+
+def test_a_full_bucket_keeps_its_heaviest_rows() -> None:
+    record.copy(answering(keys=tuple(KeyCounts("accounts", str(n), n) for n in range(600))), timezone.now())
+    assert set(KeyUsage.objects.values_list("calls", flat=True)) == set(range(600 - record.MOST_ROWS, 600))
+
+
+@pytest.mark.parametrize("path", ["running/", "running/live/", "statements/", "tables/", "tables/live/"])
+def test_only_readers_see_texts_and_keys(client: Client, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    monkeypatch.setattr(running._asked, "get", lambda fresh_s: waits((B, A), (A, "")))
+    monkeypatch.setattr(views._sizes, "get", lambda fresh_s: Workload())
+    record.copy(answering(StatementCounts("secret"), keys=(KeyCounts("accounts", "secret", 2),)), timezone.now())
+    user = User.objects.create(username="staff", is_staff=True)
+    client.force_login(user)
+    hidden = client.get(f"/admin/{path}")
+    assert (hidden.status_code, "secret" in hidden.text, A in hidden.text) == (200, False, False)
+    user.user_permissions.add(Permission.objects.get(codename="read"))
+    assert "secret" in client.get(f"/admin/{path}").text
+    assert client.post(f"/admin/running/{A}/end/").status_code == 403
+
+
+@pytest.mark.parametrize("query", ["minutes=0", "minutes=1e99", "until=0001-01-01", "until=x", "order=text"])
+def test_a_wrong_period_is_explained(admin_client: Client, query: str) -> None:
+    answer = admin_client.get(f"/admin/statements/?{query}")
+    assert (answer.status_code, 'class="tx-alarm"' in answer.text) == (200, True)
