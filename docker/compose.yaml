@@ -89,6 +89,9 @@ services:
       TXSTORE_WEB_PORT: "8000"
       TXSTORE_ALLOWED_HOSTS: ${TXSTORE_ALLOWED_HOSTS:-localhost,127.0.0.1,[::1]},web
       TXSTORE_PROXIES: ${TXSTORE_PROXIES:-0}
+      OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
+      OTEL_TRACES_SAMPLER: ${OTEL_TRACES_SAMPLER:-parentbased_traceidratio}
+      OTEL_TRACES_SAMPLER_ARG: ${OTEL_TRACES_SAMPLER_ARG:-1}
     ports: ["127.0.0.1:${TXSTORE_WEB_PORT:-8000}:8000"]
     depends_on:
       prepare: {condition: service_completed_successfully}

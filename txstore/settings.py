@@ -46,6 +46,7 @@ INSTALLED_APPS = [
 ]
 
 MIDDLEWARE = [
+    "txstore.tracing.switch.middleware",
     "django.middleware.security.SecurityMiddleware",
     "txstore.web.middleware.Policies",
     "whitenoise.middleware.WhiteNoiseMiddleware",

@@ -20,6 +20,7 @@ owes an answer, is never used again.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import TypeVar
 
 from nodes import ids
@@ -37,6 +38,9 @@ ARE_YOU_THERE = 0  # the number of such a question; calls are numbered from 1
 Answer = TypeVar("Answer")
 GivesUp = Callable[[str], bool]
 """Told of a silent node, with the named id so far (or ""): is there something better to do than to wait on?"""
+
+attempt_ids: ContextVar[list[str] | None] = ContextVar("attempt_ids", default=None)
+"""If a caller sets a list here, the client appends the id of every attempt to it. Tracing uses this to see retries."""
 
 _codec: Codec[ToClient] = Codec(ToClient)
 
@@ -93,6 +97,8 @@ class Exchange:
                 self._owed -= message.number == ARE_YOU_THERE
             elif isinstance(message, Named):
                 self.named = message.id
+                if (collected := attempt_ids.get()) is not None:
+                    collected.append(message.id)
             elif isinstance(message, (answer, Failed)):
                 return message
             else:  # a fault of the other side: as good as no answer

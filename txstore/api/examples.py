@@ -20,7 +20,7 @@ TRANSACTIONS = {
     "read": {"statements": [_READ], "read_only": True},
     "read the past": {"statements": [{"sql": "SELECT sum(balance), count(*) FROM accounts"}], "as_of": "-5s"},
     "read stale data": {"statements": [{"sql": "SELECT id, balance FROM accounts"}], "max_staleness_ms": 5_000},
-    "change a PostgreSQL database too": {"statements": [{"database": "billing", **_FROM}, _TO]},
+    "change a PostgreSQL database too": {"statements": [{"database": "billing", **_FROM}, _TO | {"params": [10, 1]}]},
     "begin an interactive one": {"mode": "interactive"},
 }
 _RUN = [

@@ -31,6 +31,7 @@ from txstore.atomic.coordinator import Call, outermost
 from txstore.atomic.databases import REGISTERED
 from txstore.databases import commands, errors, registry, sessions
 from txstore.databases.share import Share
+from txstore.tracing import databases as tracing
 from txstore.transactional import Scope
 
 RESERVE_S, RESERVE_SHARE = 1.0, 0.2  # of the time, for step 3
@@ -90,7 +91,10 @@ class _Transaction:
         aliases = [registry.alias_of(name) for name in self._names]
         self._has_run = False
         try:
-            with outermost(aliases, Scope(), self._share, call):
+            with (
+                tracing.two_phase_commit(dict(zip(aliases, self._names, strict=True))),
+                outermost(aliases, Scope(), self._share, call),
+            ):
                 if self._wanted.read_only:
                     for alias in aliases:
                         with connections[alias].cursor() as cursor:
@@ -112,7 +116,8 @@ class _Transaction:
         if left_s <= 0:
             raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014", **detail)
         try:
-            found = commands.run(registry.alias_of(name), statement.sql, statement.params, left_s)
+            with tracing.statement(name, statement.sql) as sql:
+                found = commands.run(registry.alias_of(name), sql, statement.params, left_s)
         except Error as error:
             refusal = errors.told(error, name, may_have_happened=False)
             refusal.info.statement = number

@@ -18,6 +18,7 @@ from txstore.api.auth import BearerToken
 from txstore.web.answers import Answer, as_problem
 from txstore.web.jobs import Job
 
+ARRIVED = "txstore.arrived"  # in the WSGI environment: the monotonic time at which the request entered its queue
 GO_ON = Answer(0, [], b"")
 """The caller may send the rest of his request."""
 
@@ -64,6 +65,7 @@ def _fill(environ: dict[str, Any], job: Job) -> None:
     scope = job.scope
     server = scope["server"] or ("localhost", 80)
     environ.update(_SAME_FOR_ALL)
+    environ[ARRIVED] = job.arrived
     environ["REQUEST_METHOD"] = scope["method"]
     environ["PATH_INFO"] = scope["path"].encode().decode("latin1")
     environ["QUERY_STRING"] = scope["query_string"].decode("latin1")

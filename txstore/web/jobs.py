@@ -33,7 +33,7 @@ class Job:
         self.answer: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         self.lane = lane
         self._begun = False
-        now = time.monotonic()
+        self.arrived = now = time.monotonic()
         self._until, self._last = now + limits.queue_s, now + limits.request_s
 
     def enter(self) -> None:

@@ -12,6 +12,7 @@ import uvicorn
 from django.urls import get_resolver
 
 from monitoring.checks import oversight
+from txstore import tracing
 from txstore.databases import registry
 from txstore.machine.supervisor import STOP_S
 from txstore.web import metrics
@@ -75,6 +76,10 @@ class Server(uvicorn.Server):
         if counter % 10 == 0:
             self._crowd.sweep()
         return await super().on_tick(counter)
+
+    async def shutdown(self, sockets: Any = None) -> None:
+        await super().shutdown(sockets)
+        tracing.flush()
 
 
 def _descriptors() -> int:

@@ -28,6 +28,7 @@ from txstore.api.validation import check_text
 from txstore.databases.models import NAME_PATTERN
 from txstore.databases.transaction import transact
 from txstore.models import READ, WRITE
+from txstore.tracing.databases import in_callers_trace
 
 MAX_STATEMENTS = 1_000
 ONE_SHOT, INTERACTIVE = "one-shot", "interactive"
@@ -201,7 +202,8 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
         wanted.read_only = True
     try:
         if any(databases):
-            done = transact(request.user, wanted, databases)
+            with in_callers_trace(request.META):
+                done = transact(request.user, wanted, databases)
             return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
         return Reply.of(store.on_behalf_of(request.user).submit(wanted))
     except BadRequest as error:
