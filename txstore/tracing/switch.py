@@ -33,5 +33,3 @@ def middleware(get_response: Callable[..., Any]) -> Callable[..., Any]:
     from txstore.tracing.requests import RequestSpans
 
     return RequestSpans(get_response)
-
-
