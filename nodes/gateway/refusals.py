@@ -14,7 +14,7 @@ from nodes.errors import TIME_UP, Conflict, ConflictInfo, StoreError, Transactio
 from nodes.requests import Value
 from nodes.sql import keys
 from nodes.sql.schema import TableDef
-from nodes.sql.types import GIVE
+from nodes.sql.types import DECODE
 
 TableOf = Callable[[int], TableDef | None]
 
@@ -89,7 +89,7 @@ def key_values(table: TableDef, key: bytes) -> list[Value]:
     """The values of the first columns of the primary key, as a client gets them."""
     types = [table.columns[i].type for i in table.primary_key]
     values = keys.decode(types, key)
-    given = [GIVE[name](value) if name in GIVE else value for name, value in zip(types, values, strict=False)]
+    given = [DECODE[name](value) if name in DECODE else value for name, value in zip(types, values, strict=False)]
     return [shortened(value) if isinstance(value, str) else value for value in given]
 
 

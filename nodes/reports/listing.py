@@ -12,7 +12,7 @@ from nodes.gateway.surroundings import Surroundings
 from nodes.requests import Shard, Table, TableColumn
 from nodes.sql.keys import slots_of_shard
 from nodes.sql.schema import ColumnDef, TableDef
-from nodes.sql.types import GIVE
+from nodes.sql.types import DECODE
 from nodes.wire.protocol import AskTables
 
 MOST_TABLES = 500
@@ -50,7 +50,7 @@ def _table(table: TableDef) -> Table:
 
 def _column(column: ColumnDef) -> TableColumn:
     default = None if column.default_is_now else column.default
-    if default is not None and column.type in GIVE:
-        default = GIVE[column.type](default)
+    if default is not None and column.type in DECODE:
+        default = DECODE[column.type](default)
     nullable = not column.not_null
     return TableColumn(column.name, column.type, nullable, column.has_default, default, column.default_is_now)

@@ -1,10 +1,11 @@
-"""Aggregates; importing this module makes them known to `nodes.sql.expressions`.
+"""Translates aggregates. Importing this module registers them with `nodes.sql.expressions`.
 
-An aggregate has three texts: *whole* (over the rows of one database), *partial* (what each shard gives for a group) and
-*merged* (over the partial rows of all shards). `Scope.merged` says which of whole and merged is written. What DISTINCT
-stands before is a key of the partial groups, and is told apart again when they are merged.
-*Invariant*: merged over partial is whole, to the last digit, whatever the order of rows and shards.
-*Left out*: FILTER, ORDER BY within, SUM(DISTINCT) of BIGINT, aggregates of NUMERIC.
+An aggregate has three SQL forms: *whole* runs over the rows of one database, *partial* runs on each shard, and *merged*
+combines the partial rows. `Scope.merged` chooses between whole and merged. The argument of DISTINCT becomes a key of
+the partial groups, and the merge removes its duplicates again.
+
+*Invariant*: merging the partial rows gives the whole result to the last digit, in any order of rows and shards.
+*Left out*: FILTER, ORDER BY inside a call, SUM(DISTINCT) of BIGINT, aggregates of NUMERIC.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def _call(scope: Scope, name: str, node: Call) -> Typed:
 
 
 def _sum(scope: Scope, item: Typed) -> Typed:
-    """SUM of INT is BIGINT; of BIGINT an exact NUMERIC, from the sums of the upper and the lower 32 bits."""
+    """SUM of INT is a BIGINT. SUM of BIGINT is an exact NUMERIC, which adds the upper and lower 32 bits separately."""
     x = item.sql
     if item.type == INT:
         return _merging(scope, BIGINT, f"sum({x})", "sum({})", f"sum({x})")
@@ -68,7 +69,7 @@ def _sum(scope: Scope, item: Typed) -> Typed:
 
 
 def _average(scope: Scope, item: Typed) -> Typed:
-    """The sum by the count: of integers an exact NUMERIC."""
+    """Divides the sum by the count. The average of integers is an exact NUMERIC."""
     x = item.sql
     count = f"count({x})"
     if item.type == INT:
@@ -92,7 +93,7 @@ def _halves(x: str) -> tuple[str, str]:
 
 
 def _of_distinct(scope: Scope, name: str, item: Typed) -> Typed:
-    """The same text over all rows and over the partial groups, of which the value is a key."""
+    """Translates a DISTINCT aggregate. The value is a key of the partial groups, so the same SQL can merge them."""
     if name != "count" and item.type == BIGINT:
         raise NotSupported(f"{name.upper()}(DISTINCT) of BIGINT")
     value = comparable(item) if name == "count" else item.sql
@@ -115,7 +116,7 @@ def _of_distinct(scope: Scope, name: str, item: Typed) -> Typed:
 
 
 def _merging(scope: Scope, to: str, whole: str, merged: str, *partials: str) -> Typed:
-    """`merged` names the partial columns by {}."""
+    """Returns the form that the scope asks for. Each {} in `merged` stands for one partial column."""
     if not scope.merged:
         return Typed(to, whole)
     names = [f"c{len(scope.partials) + i}" for i in range(len(partials))]

@@ -1,6 +1,6 @@
-"""BYTEA and UUID: what their text means, as PostgreSQL 15 reads and writes it. NULL in gives NULL out.
+"""Parses and formats BYTEA and UUID as PostgreSQL 15 does. A NULL argument gives NULL.
 
-In the engine a BYTEA is a blob, a UUID its canonical text (lower case, five groups), which sorts as its 16 bytes do.
+The engine stores a BYTEA as a blob, and a UUID as its canonical lower-case text, which sorts like its 16 bytes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _UUID = re.compile(r"(?:[0-9a-fA-F]{4}-?){7}[0-9a-fA-F]{4}")
 
 
 def text_to_bytes(text: str | None) -> bytes | None:
-    """Hexadecimal behind `\\x`, else bytes with `\\\\` and octal escapes; 22P02, 22023."""
+    """Parses hex digits after `\\x`, or else text with `\\\\` and octal escapes. Raises 22P02 or 22023."""
     if text is None:
         return None
     if not text.startswith("\\x"):
@@ -45,7 +45,7 @@ def bytes_to_text(value: bytes | None) -> str | None:
 
 
 def from_base64(text: str) -> bytes:
-    """What JSON carries; BadRequest (22P02)."""
+    """Decodes bytes that came as JSON. Raises BadRequest (22P02)."""
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError) as error:
@@ -53,7 +53,7 @@ def from_base64(text: str) -> bytes:
 
 
 def text_to_uuid(text: str | None) -> str | None:
-    """32 digits, a hyphen allowed after every four, perhaps in braces; 22P02."""
+    """Parses 32 hex digits, with optional braces and an optional hyphen after every four. Raises 22P02."""
     if text is None:
         return None
     inner = text[1:-1] if text[:1] == "{" and text[-1:] == "}" else text
@@ -64,7 +64,7 @@ def text_to_uuid(text: str | None) -> str | None:
 
 
 def joined(left: bytes | None, right: bytes | None) -> bytes | None:
-    """SQLite's own || gives text."""
+    """Concatenates blobs. SQLite's own || would return text."""
     return None if left is None or right is None else left + right
 
 

@@ -1,10 +1,9 @@
-"""From a plan and parameters to fragments: the hot path of every statement.
+"""Binds a plan to its parameters and returns the shards' fragments. Every statement takes this hot path.
 
-What a plan worked out once is here as positions and ready locks; binding checks the parameters, picks shards and takes
-locks by key. The *pool* of a statement is its parameters' values followed by the plan's constants: key parts are
-positions in it.
-*Invariants*: the same shard function as everywhere (`nodes.sql.keys`); a statement whose key holds a NULL finds
-nothing and takes no key lock.
+Binding checks the parameters, picks the shards and lists the locks; the plan has precomputed the rest. The *pool* of a
+statement holds its parameter values and then the plan's constants. A plan refers to values by their position in it.
+
+*Invariants*: only `nodes.sql.keys` maps keys to shards. A key that contains NULL matches no row and is not locked.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ from typing import Any, Protocol
 from nodes.errors import BadRequest
 from nodes.requests import Column, Params, Value
 from nodes.sql import keys
-from nodes.sql.bound import Bound, Given
+from nodes.sql.bound import Bound, Decoded
 from nodes.sql.schema import BYTEA, Lock, TableDef
-from nodes.sql.types import GIVE, TAKE, take_bytea
+from nodes.sql.types import DECODE, ENCODE, encode_bytea
 
-MAX_KEYS = 1_000  # a statement that names more keys than this locks what is above them
-MAX_COMBINED = 100  # the same for keys put together from several lists, of which a short text names many
+MAX_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
+MAX_COMBINED = 100  # the same limit for combinations of several lists, where a short text can name many keys
 
 
-def given(columns: Sequence[Column]) -> Given:
-    return tuple([i for i, column in enumerate(columns) if column.type in GIVE])
+def decoded(columns: Sequence[Column]) -> Decoded:
+    return tuple([i for i, column in enumerate(columns) if column.type in DECODE])
 
 
 class Plan(Protocol):
@@ -43,46 +42,46 @@ class Plan(Protocol):
     arguments: Arguments
 
     def bind(self, statement_number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0) -> Bound:
-        """Fragments for `shards` user shards; BadRequest for parameters that are missing or do not fit. `now` is the
-        time of the transaction, in microseconds since 1970."""
+        """Returns the fragments for `shards` user shards. `now` is the transaction's time in microseconds since 1970.
+        Raises BadRequest for missing or invalid parameters."""
 
 
 class Arguments:
-    """The parameters a statement takes; `uses_now`: the transaction's time stands behind them."""
+    """Checks a statement's parameters. With `uses_now`, the transaction's time is appended as one more."""
 
-    __slots__ = ("take", "names", "uses_now", "has_bytes")
+    __slots__ = ("encoders", "names", "uses_now", "has_bytes")
 
     def __init__(self, types: Sequence[str], names: list[str] | None, uses_now: bool = False) -> None:
-        self.take: list[Callable[[Value], Value]] = [TAKE[name] for name in types]
+        self.encoders: list[Callable[[Value], Value]] = [ENCODE[name] for name in types]
         self.names = names
         self.uses_now = uses_now
         self.has_bytes = BYTEA in types
 
     def refuse_base64(self, params: Params) -> None:
-        """BadRequest for a text in the place of bytes, which only JSON has there."""
+        """Raises BadRequest if a BYTEA parameter is a string, which is allowed only in JSON requests."""
         given = [params.get(name) for name in self.names or ()] if isinstance(params, dict) else params
-        for take, value in zip(self.take, given, strict=False):
-            if take is take_bytea and type(value) is str:
+        for encode, value in zip(self.encoders, given, strict=False):
+            if encode is encode_bytea and type(value) is str:
                 raise BadRequest("a parameter of type bytea takes bytes, not a text", sqlstate="22P02")
 
     def values(self, params: Params, now: int) -> list[Value]:
-        """Checked values in order: 42P02 for a missing one, 08P01 for one too many."""
+        """Returns the values in order, in the engine's form. Raises 42P02 for too few and 08P01 for too many."""
         if self.names is not None:
             params = self._named(params)
         elif isinstance(params, dict):
             if params:
                 raise BadRequest("the statement has no named parameters", sqlstate="42P02")
             params = []
-        if len(params) != len(self.take):
-            sqlstate = "42P02" if len(params) < len(self.take) else "08P01"
-            raise BadRequest(f"{len(params)} parameters given, {len(self.take)} needed", sqlstate=sqlstate)
-        values = [take(value) for take, value in zip(self.take, params, strict=True)]
+        if len(params) != len(self.encoders):
+            sqlstate = "42P02" if len(params) < len(self.encoders) else "08P01"
+            raise BadRequest(f"{len(params)} parameters given, {len(self.encoders)} needed", sqlstate=sqlstate)
+        values = [encode(value) for encode, value in zip(self.encoders, params, strict=True)]
         if self.uses_now:
             values.append(now)
         return values
 
     def _named(self, params: Params) -> list[Value]:
-        assert self.names is not None, "called for named parameters"
+        assert self.names is not None, "the statement has named parameters"
         if not isinstance(params, dict):
             raise BadRequest("the statement has named parameters: give an object", sqlstate="42P02")
         for name in self.names:
@@ -91,13 +90,13 @@ class Arguments:
         return [params[name] for name in self.names]
 
 
-# What a statement touches: for each shard its locks.
+# Maps each shard that a statement touches to the locks that it needs there.
 Targets = dict[int, list[Lock]]
 
 
 class Keys:
-    """Where rows lie. `named` are columns (their positions): the first `depth` ones of the primary key, then those of
-    the shard key that are not among them."""
+    """Locates rows. `named` lists column positions: the first `depth` columns of the primary key, and then the
+    remaining columns of the shard key."""
 
     __slots__ = ("encode_shard", "path", "shard_at", "shard_depth", "table")
 
@@ -110,7 +109,7 @@ class Keys:
         self.shard_at = [named.index(i) for i in table.shard_by if i in named]
 
     def locate(self, values: Sequence[Value], shards: int) -> tuple[list[bytes], int]:
-        """(nodes on the way to the last of `depth` columns, number of the shard) of rows with these values."""
+        """Returns the lock-tree path over the first `depth` values, and the number of the shard."""
         path = self.path(values)
         if self.shard_depth:
             part = path[self.shard_depth - 1]
@@ -119,7 +118,7 @@ class Keys:
         return path, keys.shard_of_slot(keys.slot_of(part), shards)
 
     def locks(self, whole: Lock, path: list[bytes], intention: str, mode: str) -> list[Lock]:
-        """`whole`, the table's, then `mode` on the last node of the path and `intention` on those above."""
+        """Returns the table lock `whole`, `intention` locks along the path, and a `mode` lock on its last node."""
         if len(path) == 1:
             return [whole, Lock(self.table, path[0], mode)]
         locks = [whole, *[Lock(self.table, key, intention) for key in path]]
@@ -129,11 +128,10 @@ class Keys:
 
 
 class ByKey:
-    """A statement over one table: the nodes of the lock tree that its WHERE names, and the shards where they are.
+    """Routes a statement over one table: finds the lock-tree nodes that its WHERE names, and their shards.
 
-    A node is the table (`depth` 0), what has given values in the first `depth` columns of the primary key, or a full
-    key; above it there are intentions only. `named` are these columns, then those of the shard key, if all of them are
-    named; else every shard is concerned.
+    A node is the table (`depth` 0), a prefix of `depth` primary key columns, or a full key. Its ancestors get intention
+    locks. `named` is as in `Keys`; if it does not cover the shard key, the statement goes to every shard.
     """
 
     __slots__ = ("every_shard", "intention", "keys", "mode", "none", "parts", "point", "single", "table")
@@ -141,14 +139,14 @@ class ByKey:
     def __init__(
         self, table: TableDef, named: Sequence[int], depth: int, parts: list[list[int]], intention: str, mode: str
     ) -> None:
-        """`parts`: for each named column the pool positions of its possible values."""
+        """`parts` holds, for each named column, the pool positions of its possible values."""
         self.point = depth == len(table.primary_key)
         self.every_shard = not set(table.shard_by) <= set(named)
         self.keys = Keys(table, named, depth)
         self.parts = parts
         self.single = [part[0] for part in parts] if all(len(part) == 1 for part in parts) else None
         self.intention, self.mode = intention, mode
-        self.none = Lock(table.id, b"", intention)  # who looks for a NULL finds nothing, and asks rows nothing
+        self.none = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
         self.table = self.none if depth else Lock(table.id, b"", mode)
 
     def targets(self, pool: Sequence[Value], shards: int) -> Targets:
@@ -163,7 +161,7 @@ class ByKey:
         return {shard: list(locks.values()) for shard, locks in found.items()} or {1: [self.none]}
 
     def _targets(self, values: Sequence[Value], shards: int) -> Targets:
-        """Of one value for each named column."""
+        """Routes one combination of values of the named columns."""
         if self.every_shard:
             locks = self.keys.locks(self.table, self.keys.path(values), self.intention, self.mode)
             return dict.fromkeys(range(1, shards + 1), locks)
@@ -172,7 +170,7 @@ class ByKey:
 
 
 class OneShard:
-    """The shard is fixed: the system shard for catalog tables, any one for a SELECT without a table."""
+    """Routes to a fixed shard: the system shard for catalog tables, or any shard for a SELECT without a table."""
 
     __slots__ = ("shard", "locks")
     point = False
@@ -189,14 +187,14 @@ Route = ByKey | OneShard
 
 
 class Pool:
-    """Gathers the constants of a plan behind its parameters."""
+    """Collects the constants of a plan, which are numbered after its parameters."""
 
     def __init__(self, parameters: int) -> None:
         self.parameters = parameters
         self.constants: list[Value] = []
 
     def position(self, source: Any) -> int:
-        """Where the value of a source (`expressions.Typed`) will be."""
+        """Returns the pool position of a parameter or constant (a `Typed` with `is_source`)."""
         if source.parameter >= 0:
             return int(source.parameter)
         self.constants.append(source.constant)
@@ -208,12 +206,12 @@ _NUMBERED = re.compile(r"\?(\d+)")
 
 
 def without_quoted(text: str) -> str:
-    """The text without its literals and quoted names."""
+    """Removes string literals and quoted names."""
     return _QUOTED.sub("", text)
 
 
 def last_parameter(text: str) -> int:
-    """The highest parameter that a text names: the engine takes neither more values nor fewer."""
+    """Returns the highest parameter number in the text. The engine requires exactly that many values."""
     return max((int(number) for number in _NUMBERED.findall(without_quoted(text))), default=0)
 
 
@@ -225,11 +223,11 @@ def route(
     changed: Sequence[int] = (),
     skips: bool = False,
 ) -> Route:
-    """Where a statement goes and what it locks, from the values that WHERE allows for columns (their positions).
+    """Chooses shards and locks. `equalities` maps column positions to the values that WHERE allows.
 
-    It locks the deepest nodes that it names, if they are few; else those above. What it changes (`changed` columns) in
-    a key moves a row to where others may be, or have been: so it locks what is above both. Who `skips` rows that are
-    locked keeps nobody out: it locks what it finds, row by row.
+    The statement locks the deepest nodes that it names, or their ancestors if there are too many. If a `changed` column
+    belongs to the key, the row moves, so the lock covers both its old and its new key. A statement that `skips` locked
+    rows does not lock the range that it searches, only each row that it finds.
     """
     key = table.primary_key
     reach = min((key.index(column) for column in changed if column in key), default=len(key))
@@ -250,6 +248,6 @@ def route(
 
 
 def _are_few(named: Sequence[int], equalities: dict[int, list[Any]]) -> bool:
-    """Each combination of values is worked out at every bind, on the node's loop."""
+    """Limits the combinations of values, because every bind enumerates them on the node's event loop."""
     lists = [len(equalities[column]) for column in named if len(equalities[column]) > 1]
     return prod(lists) <= (MAX_KEYS if len(lists) < 2 else min(MAX_KEYS, MAX_COMBINED))

@@ -1,4 +1,4 @@
-"""Statements with their parameters, as plain data, so that a helper process can make them and merge the answers."""
+"""Defines bound statements as plain data, so that a helper process can create them and merge their results."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from nodes.errors import ErrorInfo
 from nodes.requests import Column
 from nodes.sql.schema import Fragment
 
-Given = tuple[int, ...]
-"""Positions of columns whose values a client gets in another form than the engine's (GIVE)."""
+Decoded = tuple[int, ...]
+"""Positions of the result columns that must be converted for the client (DECODE)."""
 
 
 class Merge(msgspec.Struct, array_like=True):
-    """What is left to do with the shards' rows.
+    """Describes how the shards' rows become one result.
 
-    `sql` "" joins them as they are; else it runs over the table `gathered` of all shards' rows (columns `names`) with
-    `params`. `order` is set for INSERT: for each row in turn its shard and its place there.
+    If `sql` is empty, the rows are concatenated. Otherwise it runs with `params` over the table `gathered`, which has
+    all rows under the column `names`. For an INSERT, `order` lists each row's shard and its index on that shard.
     """
 
-    give: Given = ()
+    decode: Decoded = ()
     sql: str = ""
     names: tuple[str, ...] = ()
     params: list[Any] = []
@@ -29,10 +29,11 @@ class Merge(msgspec.Struct, array_like=True):
 
 
 class Bound(msgspec.Struct, array_like=True):
-    """A plan with its parameters: what goes to which shard (0 is `s0`) and how the answers become one result.
-    `reads_only`: as of its plan; `from_json`: as of its statement. `kept`: the table that it changes, if that is kept
-    for programs that hold the cluster secret. It is plain data, so that a helper process can make it, and merge the
-    answers."""
+    """A bound plan holds each shard's fragment (0 is `s0`) and says how to merge the answers.
+
+    `reads_only` comes from the plan, and `from_json` from the statement. `kept` names the changed table if that table
+    is reserved for programs that hold the cluster secret.
+    """
 
     kind: str
     fragments: dict[int, Fragment]
@@ -47,13 +48,13 @@ class Bound(msgspec.Struct, array_like=True):
 
     def __post_init__(self) -> None:
         if self.expect_rows >= 0 and len(self.fragments) == 1:
-            # One shard checks it itself, before it promises anything: for one that commits by itself there is no later.
+            # A single shard checks the count itself, because it may commit before the gateway sees the rows.
             (fragment,) = self.fragments.values()
             fragment.expect_rows = self.expect_rows
 
 
 class Prepared(msgspec.Struct, array_like=True):
-    """`error` says which statement cannot run, and why. `may_be_stale`: a newer catalog may have another answer."""
+    """`error` says which statement cannot run, and why. With `may_be_stale`, a newer catalog might accept it."""
 
     bounds: list[Bound]
     error: ErrorInfo | None = None

@@ -1,7 +1,7 @@
-"""Function calls and CASE; importing this module makes them known to `nodes.sql.expressions`.
+"""Translates function calls and CASE. Importing this module registers them with `nodes.sql.expressions`.
 
-A call is answered if `FUNCTIONS` has its name with these types of arguments, chosen as PostgreSQL chooses. The table
-also names what PostgreSQL has and this store has not (None), so that such a call is refused and not taken for another.
+Calls are resolved against `FUNCTIONS` by PostgreSQL's rules. The table also lists unsupported overloads, as None, so
+that such a call is refused instead of matching another overload.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _ABSOLUTE = {BIGINT: "pg_absolute", NUMERIC: "pg_numeric_absolute", DOUBLE: "pg_
 
 
 def _makes(function: str, to: str) -> Maker:
-    """A call of a function of the engine."""
+    """Returns a translator that calls this function of the engine."""
     return lambda items: called(function, to, ATOM, ", ".join(item.sql for item in items))
 
 
@@ -51,7 +51,7 @@ _SUBSTRINGS = {
     (BYTEA, INT, INT): None,
 }
 
-# Of each name all that PostgreSQL has for arguments of our types, or for texts that it would convert by itself.
+# Each name lists all of PostgreSQL's overloads for our types, including those that it reaches by implicit casts.
 FUNCTIONS: dict[str, dict[tuple[str, ...], Maker | None]] = {
     "abs": {(INT,): _abs, (BIGINT,): _abs, (NUMERIC,): _abs, (DOUBLE,): _abs},
     "length": {(TEXT,): _LENGTH, (BYTEA,): _LENGTH, (BYTEA, TEXT): None},
@@ -66,12 +66,12 @@ FUNCTIONS: dict[str, dict[tuple[str, ...], Maker | None]] = {
 
 _ARGUMENTS = ("expressions", "distinct", "star")
 
-# Functions that look at more than the types of their arguments.
+# These functions need more than the types of their arguments to be translated.
 SPECIAL: dict[str, Translator] = {}
 
 
 def special(*names: str) -> Callable[[Translator], Translator]:
-    """Registers the translator of calls by these names."""
+    """Registers a translator for calls of these names."""
 
     def register(function: Translator) -> Translator:
         SPECIAL.update(dict.fromkeys(names, function))
@@ -98,20 +98,18 @@ def _call(scope: Scope, node: Call) -> Typed:
 
 
 def plain(node: Call) -> None:
-    """Refuses `*` and DISTINCT in a call of a function that is no aggregate."""
+    """Refuses `*` and DISTINCT in a call of a function that is not an aggregate."""
     for mark, is_set in (("(*)", node.args.get("star")), (" with DISTINCT", node.args.get("distinct"))):
         if is_set:
             raise mismatch("42809", f"{node.this}{mark}, but {node.this} is not an aggregate function")
 
 
 def undefined(name: str, given: Sequence[str]) -> Exception:
-    """42883 as PostgreSQL words it."""
     return mismatch("42883", f"function {name}({', '.join(types.WORDS[type] for type in given)}) does not exist")
 
 
 def _resolved(name: str, given: list[str]) -> tuple[str, ...]:
-    """The types of the function that PostgreSQL would choose. Where it looks at a type it does not know, TEXT comes
-    first."""
+    """Returns the argument types of the overload that PostgreSQL would choose. Unknown types prefer TEXT."""
     fitting = [wanted for wanted in FUNCTIONS.get(name, ()) if _fits(given, wanted)]
     if not fitting:
         raise undefined(name, given)
@@ -165,7 +163,7 @@ _TIMES = ("now", "current_timestamp")
 
 
 def is_now(node: exp.Expr) -> bool:
-    """Is it a call for the transaction's time, and nothing else?"""
+    """Returns whether the node is a bare call of `now()` or `current_timestamp`."""
     return isinstance(node, Call) and node.this in _TIMES and not any(node.args.get(name) for name in _ARGUMENTS)
 
 
@@ -204,7 +202,7 @@ def _case(scope: Scope, node: exp.Case) -> Typed:
 
 
 def _branches(to: str, branches: list[tuple[Typed, Typed]], default: Typed) -> Typed:
-    """Without the branches that a constant condition rules out or decides."""
+    """Builds the CASE, and drops the branches that a constant condition makes unreachable."""
     kept = []
     for condition, result in branches:
         if condition.constant is True:

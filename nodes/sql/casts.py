@@ -1,4 +1,4 @@
-"""CAST and `::`; importing this module makes them known to `nodes.sql.expressions`."""
+"""Translates CAST and `::`. Importing this module registers them with `nodes.sql.expressions`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _CAST_TYPES = {
 
 
 def type_of(node: exp.Expr | None) -> str:
-    """The SQL type that a type name means here."""
+    """Returns the SQL type for a type name. Raises NotSupported."""
     if not isinstance(node, exp.DataType):
         raise NotSupported("this type")
     found = _CAST_TYPES.get(node.this)
@@ -47,12 +47,12 @@ def _cast(scope: Scope, node: exp.Cast) -> Typed:
     if result is None:
         raise mismatch("42846", f"cannot cast type {types.WORDS[item.type]} to {types.WORDS[to]}")
     if (item.type, to) == (TEXT, TIMESTAMPTZ):
-        return as_atom(result)  # PostgreSQL holds this one for a matter of the session and leaves it to the execution
+        return as_atom(result)  # PostgreSQL does not fold this cast, because it depends on the session
     return as_atom(scope.fold_constant(result, (item,)))
 
 
 def as_atom(item: Typed) -> Typed:
-    """The same value, grouped; no longer a bare column."""
+    """Returns the value as an atom, which no longer counts as a bare column."""
     result = Typed(item.type, wrapped(item), ATOM, item.constant, item.parameter)
     result.low, result.high = item.low, item.high
     return result

@@ -1,7 +1,7 @@
-"""Conversions between types, as PostgreSQL's table of casts has them: implicit, on assignment, explicit.
+"""Converts between types, following PostgreSQL's implicit, assignment and explicit casts.
 
-Numbers widen by themselves (INT, BIGINT, NUMERIC, DOUBLE PRECISION, in this order) and narrow on assignment, checked;
-everything becomes TEXT on assignment, and TEXT becomes everything when it is told to (CAST).
+Numbers widen implicitly (INT, BIGINT, NUMERIC, DOUBLE PRECISION, in this order) and narrow on assignment, with a range
+check. Every type converts to TEXT on assignment. TEXT converts to other types only with CAST.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DOUBLE, INT, TEXT, TIMESTAM
 from nodes.sql.typed import ATOM, Typed, called, wrapped
 from nodes.sql.types import NUMERIC
 
-# (from, to) -> text of the engine; {} stands for the operand.
+# Maps (from, to) to the engine's SQL, in which {} stands for the operand.
 _TEXTS = {
     (INT, NUMERIC): "CAST({} AS TEXT)",
     (BIGINT, NUMERIC): "CAST({} AS TEXT)",
@@ -38,7 +38,7 @@ _TEXTS = {
 
 
 def converted(item: Typed, to: str) -> Typed | None:
-    """The explicit conversion; None where PostgreSQL has none. Constants are not folded."""
+    """Applies an explicit cast without folding constants. Returns None if PostgreSQL has no such cast."""
     if item.type == to:
         return item
     if types.widens(item.type, to):
@@ -52,7 +52,6 @@ def converted(item: Typed, to: str) -> Typed | None:
 
 
 def widened(item: Typed, to: str) -> Typed:
-    """A number in a wider type."""
     if (item.type, to) == (INT, BIGINT):
         result = Typed(BIGINT, item.sql, item.precedence, item.constant, item.parameter)
         result.low, result.high = item.low, item.high
@@ -61,7 +60,7 @@ def widened(item: Typed, to: str) -> Typed:
 
 
 def _narrowed(item: Typed) -> Typed:
-    """BIGINT to INT, checked unless it cannot leave the range."""
+    """Casts BIGINT to INT, with a range check unless the value is known to fit."""
     low, high = types.RANGES[INT]
     if not (low <= item.low and item.high <= high):
         return called("pg_int4", INT, ATOM, item.sql)
@@ -71,11 +70,11 @@ def _narrowed(item: Typed) -> Typed:
 
 
 def is_assigned(found: str, to: str) -> bool:
-    """Is there a conversion on assignment?"""
+    """Returns whether an assignment cast exists."""
     return found == to or to == TEXT or (found in types.NUMBERS and to in types.NUMBERS)
 
 
 def to_text(item: Typed) -> Typed:
     result = converted(item, TEXT)
-    assert result is not None, "everything has a text"
+    assert result is not None, "every type converts to TEXT"
     return result

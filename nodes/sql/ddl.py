@@ -1,11 +1,11 @@
-"""CREATE TABLE, ALTER TABLE ADD COLUMN, DROP TABLE: the plans that change the catalog.
+"""Plans CREATE TABLE, ALTER TABLE ADD COLUMN and DROP TABLE (docs/architecture/8-sql.md).
 
-`s0` gets, in one fragment, the change and the new row of its catalog table, under that table's X lock and for the
-catalog's version that the statement was planned with: so definitions are made one after the other, and one that was
-planned beside another finds its version taken. Every user shard gets the change under the table's X lock, and before
-`s0` does (attempt.py).
-A statement that finds nothing to do (IF EXISTS, IF NOT EXISTS) asks `s0` alone whether the catalog is still that one.
-*Left out*: every other ALTER; DROP of several tables, CASCADE.
+Every user shard gets the change under the table's X lock. Then `s0` gets it (attempt.py), in one fragment with the new
+catalog row, under the catalog table's X lock. `s0` compares the catalog version that the plan was made for, so schema
+changes happen one at a time, and the later of two concurrent ones is planned again.
+A statement with nothing to do (IF EXISTS, IF NOT EXISTS) only asks `s0` whether that version is still current.
+
+*Left out*: every other ALTER, DROP of several tables, CASCADE.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from nodes.sql.schema import (
 )
 
 MAX_DEFINITION_BYTES = 128 << 10
-"""Every node keeps all definitions in memory, and SQLite reads those of a shard again when one of them changes."""
+"""Every node keeps all definitions in memory, and SQLite rereads a shard's whole schema after each change."""
 
 SYSTEM_TABLE = TableDef(
     id=CATALOG_TABLE,
@@ -57,8 +57,8 @@ SYSTEM_TABLE = TableDef(
 
 
 class DdlPlan:
-    """`planned` is the catalog's version that it was planned with; `table` the one that is changed or dropped, None for
-    a new one; `ddl` None: there is nothing to do."""
+    """`planned` is the catalog version that the plan was made for. `table` is the altered or dropped table, or None for
+    a new one. `ddl` is None if there is nothing to do."""
 
     kind = "ddl"
     reads_only = False
@@ -75,21 +75,24 @@ class DdlPlan:
         self.arguments.values(params, now)
         catalog_lock = [Lock(CATALOG_TABLE, b"", "X")]
         if self.ddl is None:
-            fragments = {0: Fragment(statement_number, "", [], [], catalog_lock, True, catalog=self.planned)}
+            fragments = {0: Fragment(statement_number, "", [], [], catalog_lock, writes=True, catalog=self.planned)}
             return Bound("ddl", fragments, Merge(), (), -1)
         ddl = _dated(self.ddl, now)
         sql, values = _catalog_change(ddl, self.name)
         known = [] if self.table is None else [(self.table.id, self.table.version)]
         tables = [(SYSTEM_TABLE.id, SYSTEM_TABLE.version), *known]
-        fragments = {0: Fragment(statement_number, sql, values, tables, catalog_lock, True, "", ddl, self.planned, 1)}
+        fragment = Fragment(
+            statement_number, sql, values, tables, catalog_lock, True, ddl=ddl, catalog=self.planned, expect_rows=1
+        )
+        fragments = {0: fragment}
         lock = Lock(ddl.table_id if isinstance(ddl, DropTable) else ddl.table.id, b"", "X")
         for shard in range(1, shards + 1):
-            fragments[shard] = Fragment(statement_number, "", [], known, [lock], True, ddl=ddl)
+            fragments[shard] = Fragment(statement_number, "", [], known, [lock], writes=True, ddl=ddl)
         return Bound("ddl", fragments, Merge(), (), -1)
 
 
 def _dated(ddl: Ddl, now: int) -> Ddl:
-    """The rows that a table has take the time of the statement for a column that `now()` fills."""
+    """Gives existing rows the statement's time in each added column whose default is `now()`."""
     if not isinstance(ddl, AddColumns) or not any(column.default_is_now for column in ddl.table.columns[-ddl.added :]):
         return ddl
     columns = list(ddl.table.columns)
@@ -100,7 +103,7 @@ def _dated(ddl: Ddl, now: int) -> Ddl:
 
 
 def _catalog_change(ddl: Ddl, name: str) -> tuple[str, list[Value]]:
-    """What becomes of the table's row in the catalog."""
+    """Returns the SQL and parameters that change the table's row in the catalog."""
     physical = SYSTEM_TABLE.physical
     if isinstance(ddl, DropTable):
         return f"DELETE FROM {physical} WHERE name = ?1", [name]
@@ -112,7 +115,7 @@ def _catalog_change(ddl: Ddl, name: str) -> tuple[str, list[Value]]:
 
 
 def _legible(table: TableDef) -> TableDef:
-    """JSON has no infinite numbers."""
+    """Replaces infinite defaults with text, because JSON has no infinite numbers."""
     columns = [
         msgspec.structs.replace(column, default=double_to_text(column.default)) if _is_infinite(column) else column
         for column in table.columns
@@ -125,7 +128,7 @@ def _is_infinite(column: ColumnDef) -> bool:
 
 
 def plan_create(parsed: Parsed, node: exp.Create, name: str, planned: int) -> DdlPlan:
-    """A new table: its version is its id. `node.this` is the list of columns and constraints."""
+    """Plans a new table, whose id is its first version. `node.this` lists the columns and constraints."""
     only(node, "this", "kind", "exists")
     if not isinstance(node.this, exp.Schema):
         raise NotSupported("CREATE TABLE without a list of columns")
@@ -154,7 +157,7 @@ def plan_create(parsed: Parsed, node: exp.Create, name: str, planned: int) -> Dd
 
 
 def plan_alter(parsed: Parsed, node: exp.Alter, table: TableDef, planned: int) -> DdlPlan:
-    """ADD COLUMN, once or several times."""
+    """Plans one or more ADD COLUMN actions."""
     only(node, "this", "kind", "exists", "actions")
     taken = [check.name for check in table.checks] + [f"{table.name}_pkey"]
     definition = Definition(parsed, table.name, table.columns, taken)
@@ -176,14 +179,13 @@ def plan_alter(parsed: Parsed, node: exp.Alter, table: TableDef, planned: int) -
 
 
 def _bounded(table: TableDef) -> TableDef:
-    """NotSupported if the definition is too long."""
     if len(msgspec.msgpack.encode(table)) > MAX_DEFINITION_BYTES:
         raise NotSupported(f"a table whose definition has over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
     return table
 
 
 def plan_drop(node: exp.Drop, table: TableDef | None, name: str, planned: int) -> DdlPlan:
-    """`table` None: it is not there, and that is no error."""
+    """`table` is None if DROP TABLE IF EXISTS names a missing table."""
     only(node, "tables", "kind", "exists", "restrict")
     ddl = None if table is None else DropTable(table.id, planned + 1)
     return DdlPlan(planned, name, ddl, table)

@@ -1,4 +1,4 @@
-"""What a definition of columns means, and what PostgreSQL would call its constraints.
+"""Reads the definitions of columns and constraints, and names the constraints as PostgreSQL would.
 
 *Left out*: UNIQUE, FOREIGN KEY, columns of type NUMERIC, defaults that are neither constants nor `now()`.
 """
@@ -26,15 +26,15 @@ MAX_COLUMNS = 1_000
 
 
 class Definition:
-    """Columns and constraints of one statement while they are read. `names` are those of constraints, taken so far."""
+    """Collects the columns and constraints of one statement. `names` holds the constraint names in use."""
 
     def __init__(self, parsed: Parsed, name: str, columns: Sequence[ColumnDef] = (), names: Sequence[str] = ()) -> None:
         self.parsed, self.name = parsed, name
         self.columns = list(columns)
         self.primary_key: list[str] = []
-        self.checks: list[tuple[str, str, exp.Expr]] = []  # (own name, column, condition)
+        self.checks: list[tuple[str, str, exp.Expr]] = []  # (explicit name, column, condition)
         self.names = set(names)
-        self.numbers: dict[str, int] = {}  # of the next name for a CHECK without one, by its column
+        self.numbers: dict[str, int] = {}  # column -> the suffix of its next unnamed CHECK
         self.scope = Scope(None, name, Parameters(parsed.parameters))
 
     def column(self, node: exp.ColumnDef) -> None:
@@ -130,7 +130,7 @@ class Definition:
                 self.columns[position] = msgspec.structs.replace(definition, **values)
 
     def key_positions(self, names: list[str], what: str) -> tuple[int, ...]:
-        """Positions of key columns; 42703, 42701."""
+        """Returns the positions of key columns. Raises 42703 for an unknown column and 42701 for a repeated one."""
         known = [column.name for column in self.columns]
         for name in names:
             if name not in known:
@@ -140,7 +140,7 @@ class Definition:
         return tuple(known.index(name) for name in names)
 
     def check_definitions(self, table: TableDef) -> tuple[CheckDef, ...]:
-        """CHECKs in the engine's dialect, in order of their names, which is the order they are checked in."""
+        """Returns the CHECKs in the engine's dialect. They are sorted by name, and evaluated in that order."""
         found = []
         for own, _, node in self.checks:
             scope = Scope(table, self.name, Parameters(0))
@@ -155,7 +155,7 @@ class Definition:
         return tuple(sorted(found, key=lambda check: check.name.encode()))
 
     def _free_name(self, column: str) -> str:
-        """PostgreSQL's name for a CHECK without one."""
+        """Returns the name that PostgreSQL would give an unnamed CHECK."""
         while True:
             number = self.numbers.get(column, 0)
             self.numbers[column] = number + 1
@@ -166,7 +166,7 @@ class Definition:
 
 
 def _object_name(table: str, column: str, label: str) -> str:
-    """`table_column_label`, the longer of table and column cut until it fits 63 bytes."""
+    """Returns `table_column_label`, and shortens the longer of table and column until it fits in 63 bytes."""
     parts = [table.encode(), column.encode()]
     room = 62 - len(label) - (1 if column else 0)
     while sum(map(len, parts)) > room:
@@ -177,7 +177,7 @@ def _object_name(table: str, column: str, label: str) -> str:
 
 
 def column_name(name: str, others: list[ColumnDef]) -> str:
-    """Refuses names that are taken, reserved or that an engine could not tell apart."""
+    """Refuses a name that is taken or reserved, or that the engine could not distinguish from another."""
     if name in SYSTEM_COLUMNS:
         raise mismatch("42701", f'column name "{name}" conflicts with a system column name')
     if name.lower() in ("_ts", "_end") or name.lower().startswith("txstore_"):

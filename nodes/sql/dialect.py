@@ -1,9 +1,9 @@
-"""sqlglot's parser, made to read PostgreSQL's grammar where it reads that of other dialects.
+"""Adapts sqlglot's parser, which also accepts other dialects, to PostgreSQL's grammar.
 
-sqlglot turns the calls of many functions into operators and nodes of its own (`like(a, b)` into `a LIKE b`) and forgets
-how they were written. Here every name before a parenthesis becomes a `Call`, which keeps the name and the arguments as
-they stand; `nodes.sql.calls` decides which calls there are.
-*Invariant*: operators come from signs and keywords alone, and calls from calls alone.
+sqlglot rewrites many calls (`like(a, b)` becomes `a LIKE b`) and loses their original form. Here every name before a
+parenthesis becomes a `Call` with the name and arguments as written. `nodes.sql.calls` decides which calls exist.
+
+*Invariant*: only symbols and keywords produce operator nodes, and only calls produce `Call` nodes.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from nodes.sql.postgres_names import CALLABLE
 from nodes.sql.tokens import word_of
 from nodes.sql.words import NEED_AS
 
-logging.getLogger("sqlglot").setLevel(logging.ERROR)  # it warns of statements that are refused here, with words
+logging.getLogger("sqlglot").setLevel(logging.ERROR)  # it would warn about statements that we refuse anyway
 
-# Words with a grammar of their own before a parenthesis. sqlglot reads the first ones as PostgreSQL does.
+# These keywords have a special grammar before a parenthesis. sqlglot parses the first set as PostgreSQL does.
 _READ_BY_SQLGLOT = {"CASE", "CAST", "ANY", "ALL", "SOME", "EXISTS"}
 _CALLED_BY_KEYWORD = {"coalesce", "nullif", "substring", "current_timestamp"}
 _REFUSED = {
@@ -37,11 +37,11 @@ _BEHIND_A_CALL = {"filter": "FILTER", "over": "OVER: window functions", "within"
 
 
 class UnaryPlus(exp.Unary):
-    """`+ a`, of which sqlglot leaves no trace; PostgreSQL names and types it as an operator."""
+    """Represents `+ a`. sqlglot drops the sign, but PostgreSQL names and types it as an operator."""
 
 
 class Call(exp.Expression):
-    """A function call: `this` is the name as PostgreSQL folds it, `star` is that of `count(*)`."""
+    """Represents a function call. `this` is the case-folded name, and `star` marks `count(*)`."""
 
     arg_types = {"this": True, "expressions": False, "star": False, "distinct": False, "all": False}
 
@@ -54,7 +54,7 @@ def _unary_plus(parser: Any) -> exp.Expr:
 
 
 def _name(token: Any) -> str:
-    """The name of a function that this store may have; refuses those that only PostgreSQL has."""
+    """Returns the case-folded name of a function. Refuses unsupported functions that have a special grammar."""
     quoted = token.token_type is TokenType.IDENTIFIER
     name = identifier(token.text, True) if quoted else token.text.lower()
     if name in _CALLED_BY_KEYWORD and not quoted:
@@ -75,10 +75,10 @@ class _Parser(PostgresParser):
     }
 
     def _parse_string_as_identifier(self) -> None:
-        """A text in quotes is no name."""
+        """Does nothing, because a string literal is never a name."""
 
     def _parse_types(self, *arguments: Any, **options: Any) -> exp.Expr | None:
-        """sqlglot reads `text(…)` first as a type and then again as a call: twice the work with each nesting."""
+        """Skips calls. sqlglot would parse `text(…)` as a type and again as a call, doubling the work per level."""
         is_call = options.get("check_func") and self._next.token_type is TokenType.L_PAREN
         word = self._curr.text
         try:
@@ -87,7 +87,7 @@ class _Parser(PostgresParser):
             raise NotSupported(f"the type {word:.60}") from error
 
     def _parse_join(self, *arguments: Any, **options: Any) -> None:
-        """Refused as soon as one is read: sqlglot reads JOINs without ON again and again."""
+        """Refuses the first JOIN at once, because sqlglot backtracks heavily over JOINs without ON."""
         if super()._parse_join(*arguments, **options) is not None:
             raise NotSupported("JOIN")
 
@@ -116,7 +116,7 @@ class _Parser(PostgresParser):
         return call
 
     def _parse_arguments(self, call: Call) -> list[exp.Expr]:
-        """What stands in the parentheses of a call, but for its marks (`*`, DISTINCT), which are set."""
+        """Returns the arguments of a call, and records `*`, DISTINCT or ALL on `call`."""
         mark = self._curr
         for name, kind in _MARKS.items():
             call.set(name, self._match(kind))
@@ -133,7 +133,7 @@ class _Parser(PostgresParser):
         return self._parse_places(found[0]) if call.this == "substring" and len(found) == 1 else found
 
     def _parse_places(self, text: exp.Expr) -> list[exp.Expr]:
-        """`FROM start` and `FOR length`, of which each may stand alone or first."""
+        """Parses `FROM start` and `FOR length`. Both are optional and may come in either order."""
         places: dict[TokenType, exp.Expr | None] = {}
         while self._curr.token_type in (TokenType.FROM, TokenType.FOR) and self._curr.token_type not in places:
             kind = self._curr.token_type
@@ -147,7 +147,7 @@ class _Parser(PostgresParser):
 
 
 class _Dialect(Postgres):
-    """Without dollar quoting, which sqlglot sees in `($1, 'a', $2)` too; it is refused."""
+    """Disables dollar quoting, which is unsupported and which sqlglot would also see in `($1, 'a', $2)`."""
 
     Parser = _Parser
 

@@ -1,12 +1,12 @@
-"""DOUBLE PRECISION as PostgreSQL 15 means it: text in and out, arithmetic, exact sums. NULL in gives NULL out.
+"""Implements PostgreSQL 15's DOUBLE PRECISION: parsing, formatting, arithmetic and sums. A NULL argument gives NULL.
 
-SQLite turns a NaN into NULL, so in rows, images and parameters of the engine NaN is the text 'NaN'. SQLite sorts every
-text behind every number and finds it equal to itself, which is where PostgreSQL puts NaN: comparisons, ORDER BY, GROUP
-BY, min and max need nothing else. Arithmetic goes through the functions here, for its overflow is an error.
+SQLite turns NaN into NULL, so the engine's rows, images and parameters hold the text 'NaN' instead. In SQLite that text
+equals itself and sorts after all numbers, just like NaN in PostgreSQL, so comparisons, ORDER BY, GROUP BY, min and max
+work unchanged. Arithmetic uses the functions here, because an overflow must raise an error.
 
-A sum is worked out exactly and rounded once, in no order: PostgreSQL adds in the order in which it meets the rows, so
-its last digits may differ, but here they depend neither on shards nor on pushdown nor on which versions a snapshot
-reads.
+A sum is computed exactly and rounded once, so it does not depend on shards, pushdown or the row versions that a
+snapshot reads. PostgreSQL adds in scan order, so its last digits may differ.
+
 *Left out*: hexadecimal text.
 """
 
@@ -21,7 +21,7 @@ from typing import Any
 from nodes.errors import NotSupported
 from nodes.sql.semantics import BIGINT_MAX, BIGINT_MIN, INT_MAX, INT_MIN, SPACES, SqlError
 
-Double = float | str  # a text is NAN
+Double = float | str  # the only string is NAN
 
 NAN = "NaN"
 NAMES: dict[str, Double] = {"NaN": NAN, "Infinity": math.inf, "-Infinity": -math.inf}
@@ -31,16 +31,16 @@ _SPECIAL = re.compile(r"([+-]?)(nan|inf|infinity)", re.IGNORECASE)
 _FOREIGN = re.compile(r"[+-]?(?:0x|nan\()", re.IGNORECASE)
 _FIXED_DIGITS = 15  # PostgreSQL writes 1e+15 and above with an exponent
 _MAX_AVERAGED = 1e145
-_UNIT_BITS = 1074  # every double is a whole number of 2**-1074
+_UNIT_BITS = 1074  # every double is an integer multiple of 2**-1074
 
 
 def stored(value: float) -> Double:
-    """A float as the engine holds it."""
+    """Converts a float to the engine's form."""
     return NAN if value != value else value
 
 
 def text_to_double(text: str | None) -> Double | None:
-    """PostgreSQL's input function; 22P02, and 22003 for what is too large or too small."""
+    """Parses as PostgreSQL does. Raises 22P02 for bad syntax, and 22003 for overflow or underflow."""
     if text is None:
         return None
     word = text.strip(SPACES)
@@ -60,7 +60,7 @@ def text_to_double(text: str | None) -> Double | None:
 
 
 def double_to_text(value: Double | None) -> str | None:
-    """The shortest digits that give the same number again."""
+    """Returns the shortest text that parses back to the same number."""
     if value is None or isinstance(value, str):
         return value
     number = value
@@ -146,8 +146,10 @@ def double_to_int8(value: Double | None) -> int | None:
 
 
 class ExactSum:
-    """An aggregate: `units` of 2**-1074 of the finite values, and which others there were (a set of their texts).
-    `is_wide`: PostgreSQL, which works out a variance beside every average, might find it out of range."""
+    """Sums finite values in `units` of 2**-1074, and collects the texts of the other values in `others`.
+
+    `is_wide` means that the variance, which PostgreSQL computes with every average, might overflow.
+    """
 
     __slots__ = ("is_wide", "others", "seen", "units")
 
@@ -169,7 +171,7 @@ class ExactSum:
             self.others.add(str(double_to_text(stored(number))))
 
     def add_parts(self, parts: str | None) -> None:
-        """What another one's `parts` gave."""
+        """Adds the result of another sum's `parts()`."""
         if parts is not None:
             units, width, *others = parts.split()
             self.units += int(units, 16)
@@ -212,7 +214,7 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_double_to_int8": (1, double_to_int8),
 }
 
-# name -> (step, end) of an ExactSum
+# Maps each name to its step function and its final function.
 AGGREGATES: dict[str, tuple[Callable[[ExactSum, Any], None], Callable[[ExactSum], Any]]] = {
     "pg_double_sum": (ExactSum.add, ExactSum.total),
     "pg_double_parts": (ExactSum.add, ExactSum.parts),

@@ -1,7 +1,5 @@
-"""Constant expressions, worked out by the very database that runs the rest (so no second meaning can creep in).
-
-One in-memory database per thread; it holds no tables.
-"""
+"""Evaluates constant expressions in SQLite, so that they mean the same as on a shard. Each thread has one empty
+in-memory database for this."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ def _connection() -> apsw.Connection:
 
 
 def evaluate(expressions: str, params: Sequence[Value] = ()) -> list[Value]:
-    """The values of `expressions` (engine dialect, comma between); `?1`.. are `params`. Raises what they raise."""
+    """Returns the values of comma-separated `expressions` in the engine's dialect, or raises their error."""
     row = _connection().execute(f"SELECT {expressions}", tuple(params)).fetchone()
     assert row is not None, "a SELECT without FROM and WHERE gives one row"
     return list(row)

@@ -1,8 +1,9 @@
-"""Expressions: from sqlglot's tree to SQL of the engine, typed as PostgreSQL types them.
+"""Translates expressions from sqlglot's tree to the engine's SQL, and infers their types as PostgreSQL does.
 
-A whitelist: what is not known here is refused by name. Where SQLite means something else than PostgreSQL, the text
-calls functions of `nodes.sql.functions`. Constants are folded, by the database itself, as PostgreSQL's planner does.
-*Invariants*: every node is checked for arguments that are not understood.
+Syntax without a registered translator is refused by name. Where SQLite differs from PostgreSQL, the SQL calls
+`nodes.sql.functions`. Constants are folded as in PostgreSQL's planner; SQLite computes their values.
+
+*Invariant*: every node is checked for arguments that its translator does not understand.
 *Left out*: subqueries, window functions.
 """
 
@@ -25,7 +26,7 @@ from nodes.sql.types import NUMERIC, UNKNOWN
 from nodes.sql.words import SYSTEM_COLUMNS
 
 _ONE_CATEGORY = {BYTEA, UUID}  # PostgreSQL seeks a common type for these, and then finds no conversion
-# Characters in one statement, so that a short one is planned in a few milliseconds.
+# These limits count characters per statement. They keep the planning of a short statement to a few milliseconds.
 MAX_REPEATED = MAX_FOLDED = 200_000
 
 
@@ -37,16 +38,15 @@ def only(node: exp.Expr, *known: str) -> None:
 
 
 class Parameters:
-    """The types of `$1`..`$n`, found in the order in which PostgreSQL looks at them; behind them the transaction's
-    time, if the statement asks for it."""
+    """Infers the types of `$1`..`$n` in PostgreSQL's order. `now()` becomes one more parameter after them."""
 
     def __init__(self, count: int) -> None:
         self.types: list[str] = [UNKNOWN] * count
         self.uses_now = False
-        self.left: list[int] = []  # those that some place uses without giving them a type
-        self.failure: StoreError | None = None  # of the first constant expression that fails
-        self.folded = 0  # characters of constant expressions that were worked out
-        self.repeated = 0  # characters of operands whose texts stand more than once in the engine's statement
+        self.left: list[int] = []  # parameters that were used in a context that gives them no type
+        self.failure: StoreError | None = None  # the error of the first constant expression that failed
+        self.folded = 0  # characters of constant expressions evaluated so far
+        self.repeated = 0  # characters of operands that the generated SQL repeats
 
     def use(self, number: int) -> Typed:
         return Typed(self.types[number - 1], f"?{number}", parameter=number - 1)
@@ -56,12 +56,12 @@ class Parameters:
         return len(self.types) + self.uses_now
 
     def now(self) -> Typed:
-        """The time of the transaction: what `now()` is, once for all rows and shards."""
+        """Returns the hidden parameter for `now()`, which has one value for all rows and shards."""
         self.uses_now = True
         return Typed(TIMESTAMPTZ, f"?{len(self.types) + 1}", parameter=len(self.types))
 
     def settle(self, used: Typed, to: str) -> Typed:
-        """Gives a parameter of unknown type its type; 42P08 when another use gave it another."""
+        """Sets the type of an untyped parameter. Raises 42P08 if an earlier use gave it a different type."""
         known = self.types[used.parameter]
         if known not in (UNKNOWN, to):
             raise mismatch("42P08", f"inconsistent types deduced for parameter ${used.parameter + 1}")
@@ -69,27 +69,27 @@ class Parameters:
         return Typed(to, used.sql, parameter=used.parameter)
 
     def leave(self, used: Typed) -> None:
-        """A place that takes any type (IS NULL) gives a parameter none."""
+        """Records a use that accepts any type, such as IS NULL, and therefore leaves a parameter untyped."""
         if used.parameter >= 0 and used.type == UNKNOWN:
             self.left.append(used.parameter)
 
     def repeat(self, item: Typed) -> None:
-        """What repeats its operands, within others that do: the text would double with each."""
+        """Limits repeated operands, because nested repetition would double the SQL at each level."""
         self.repeated += len(item.sql)
         if self.repeated > MAX_REPEATED:
             raise NotSupported("a condition of this size")
 
     def fold(self, item: Typed) -> None:
-        """What is worked out may be long, though the text that asks for it is short: `1e999 * 1e999`. The time that a
-        number takes grows with the square of its digits."""
+        """Limits constant folding. A short text such as `1e999 * 1e999` can produce a long number, whose cost grows
+        with the square of its digits."""
         size = len(item.sql)
         self.folded += size * (1 + size // 1_000) if item.type == NUMERIC else size
         if self.folded > MAX_FOLDED:
             raise NotSupported("constant expressions of this size")
 
     def check(self) -> None:
-        """After all is typed: 42P18 for a parameter without type, 42P08 for one that was used before it had one; then
-        what a constant expression raised."""
+        """Runs after type inference. Raises 42P18 for an untyped parameter, 42P08 for one that was used before it had a
+        type, or else the error of a constant expression."""
         for number, name in enumerate(self.types, 1):
             if name == UNKNOWN or number - 1 in self.left:
                 sqlstate = "42P18" if name == UNKNOWN else "42P08"
@@ -99,17 +99,16 @@ class Parameters:
 
 
 class GroupKey(NamedTuple):
-    """An expression that rows are grouped by: its form (`Scope.form`) and what carries it over the groups."""
+    """Pairs a GROUP BY expression (its `Scope.form`) with the expression that replaces it over partial groups."""
 
     form: int
     carried: Typed
 
 
 class Scope:
-    """What an expression may see: one table under one name, the parameters, aggregates where `aggregates` is a list.
+    """An expression can see one table under one name, the parameters, and aggregates unless `aggregates` is None.
 
-    `keys` are what the rows are grouped by; `loose_column` is the first column that stands neither in one of them nor
-    in an aggregate.
+    `keys` are the GROUP BY expressions. `loose_column` is the first column used outside all keys and aggregates.
     """
 
     def __init__(self, table: TableDef | None, name: str, parameters: Parameters) -> None:
@@ -123,7 +122,7 @@ class Scope:
         self.loose_column = ""
         self.merged = False
         self.keys: list[GroupKey] = []
-        self.forms: dict[Any, int] = {}  # of nodes, by their ids, and of what makes them equal
+        self.forms: dict[Any, int] = {}  # maps both node ids and node structures to their `form`
         self.partials: list[str] = []
         self.distinct: list[str] = []
         self.columns = {} if table is None else {column.name: i for i, column in enumerate(table.columns)}
@@ -163,8 +162,7 @@ class Scope:
         return result
 
     def form(self, node: exp.Expr) -> int:
-        """A number, equal for trees that mean the same expression, however their columns are written and parentheses
-        stand. Each node is looked at once."""
+        """Returns a number that equal expressions share, ignoring parentheses and the spelling of columns."""
         found = self.forms.get(id(node))
         if found is None:
             found = self.forms[id(node)] = self._new_form(node)
@@ -184,10 +182,10 @@ class Scope:
             return tuple(map(self._part, value))
         return (self.form(value),) if isinstance(value, exp.Expr) else value
 
-    # -- context gives types
+    # -- type inference
 
     def coerce(self, item: Typed, to: str) -> Typed:
-        """The implicit conversion of an operand: literals and parameters of unknown type, numbers to wider ones."""
+        """Applies an implicit cast: gives a type to an untyped literal or parameter, or widens a number."""
         if item.type == to:
             return item
         if item.type == UNKNOWN and item.parameter >= 0:
@@ -197,11 +195,11 @@ class Scope:
             return constant(value, to, item.precedence)
         if {item.type, to} == _ONE_CATEGORY:
             raise mismatch("42846", f"could not convert type {types.WORDS[item.type]} to {types.WORDS[to]}")
-        assert types.widens(item.type, to), "only numbers widen by themselves"
+        assert types.widens(item.type, to), "only numbers widen implicitly"
         return self.fold_constant(widened(item, to), (item,))
 
     def assign(self, item: Typed, to: str, column: str) -> Typed:
-        """The conversion on assignment to a column; 42804 when there is none."""
+        """Applies the assignment cast to a column's type. Raises 42804 if none exists."""
         if item.type in (to, UNKNOWN) or types.widens(item.type, to):
             return self.coerce(item, to)
         result = converted(item, to) if is_assigned(item.type, to) else None
@@ -211,17 +209,16 @@ class Scope:
         return self.fold_constant(result, (item,))
 
     def default(self, column: ColumnDef) -> Typed:
-        """What a column has that is given no value."""
         return self.parameters.now() if column.default_is_now else constant(column.default, column.type)
 
     def boolean(self, item: Typed, where: str) -> Typed:
-        """An operand that must be BOOLEAN; 42804."""
+        """Requires a BOOLEAN operand. Raises 42804 for any other type."""
         if item.type not in (BOOLEAN, UNKNOWN):
             raise mismatch("42804", f"argument of {where} must be type boolean, not type {types.WORDS[item.type]}")
         return self.coerce(item, BOOLEAN)
 
     def common_type(self, items: Sequence[Typed], what: str) -> str:
-        """The one type of several branches (42804 when there is none)."""
+        """Returns the common type of several branches. Raises 42804 if they have none."""
         found = UNKNOWN
         for item in items:
             if found == UNKNOWN or item.type == found:
@@ -236,10 +233,8 @@ class Scope:
     # -- constants
 
     def fold_constant(self, item: Typed, parts: Sequence[Typed], *, strict: bool = True) -> Typed:
-        """A constant when all its parts are, or (`strict`) when one is NULL.
-
-        What it raises is told when the whole statement is typed, as PostgreSQL's planner comes after its analysis.
-        """
+        """Folds `item` into a constant if all its parts are constants, or if it is `strict` and one part is NULL.
+        Errors are deferred until the whole statement is typed, because PostgreSQL plans only after its analysis."""
         if item.constant is not NOTHING:
             return item
         if strict and any(part.constant is None for part in parts):
@@ -264,7 +259,7 @@ TRANSLATORS: dict[type[exp.Expr], Translator] = {}
 
 
 def translates(*kinds: type[exp.Expr]) -> Callable[[Translator], Translator]:
-    """Registers the translator of these nodes."""
+    """Registers a translator for these node classes."""
 
     def register(function: Translator) -> Translator:
         for kind in kinds:
@@ -275,7 +270,7 @@ def translates(*kinds: type[exp.Expr]) -> Callable[[Translator], Translator]:
 
 
 def translate(scope: Scope, node: exp.Expr) -> Typed:
-    """One expression; raises BadRequest or NotSupported."""
+    """Translates one expression. Raises BadRequest or NotSupported."""
     translator = TRANSLATORS.get(type(node))
     if translator is None:
         raise refusal(node)
@@ -284,7 +279,7 @@ def translate(scope: Scope, node: exp.Expr) -> Typed:
     form = scope.form(node)
     for key in scope.keys:
         if key.form == form:
-            scope.used_columns.append(-1)  # it varies
+            scope.used_columns.append(-1)  # marks the expression as depending on the row
             return key.carried
     return translator(scope, node)
 
@@ -312,7 +307,7 @@ def _literal(scope: Scope, node: exp.Literal) -> Typed:
 
 
 def integer_constant(value: int) -> Typed:
-    """The type of an integer constant is the narrowest that holds it; what BIGINT does not hold is NUMERIC."""
+    """Gives an integer constant the narrowest type that holds it: INT, BIGINT or NUMERIC."""
     for name in types.INTEGERS:
         low, high = types.RANGES[name]
         if low <= value <= high:
@@ -322,7 +317,7 @@ def integer_constant(value: int) -> Typed:
 
 
 def integer_literal(node: exp.Expr) -> int | None:
-    """The value of digits with minus signs and parentheses around, which PostgreSQL reads as one constant; or None."""
+    """Returns the value of an integer literal, or None. As in PostgreSQL, minus signs and parentheses belong to it."""
     if isinstance(node, exp.Literal) and not node.is_string:
         if len(node.this) > numerics.MAX_LENGTH:
             raise numerics.too_long(node.this)

@@ -1,9 +1,7 @@
-"""The SQL functions and collations that every connection needs before it runs SQL of a plan.
+"""Registers the functions and collations that a connection needs to run a plan (docs/architecture/8-sql.md).
 
-What they mean is `semantics` and the modules of the types. What they raise comes out of the connection as it is: a
-`StoreError`. All are deterministic, so CHECK constraints may use them too.
-
-See docs/architecture/8-sql.md.
+`semantics` and the modules of the types implement them. Their `StoreError`s pass through SQLite unchanged. All are
+deterministic, so CHECK constraints may use them.
 """
 
 from __future__ import annotations
@@ -31,10 +29,11 @@ TRUSTED = "pg_trusted()"
 
 
 def register(connection: apsw.Connection, patience: Patience, is_trusting: Callable[..., Any] = lambda: False) -> None:
-    """Makes all of them known to the connection. All but the quick ones look at `patience` first.
+    """Registers all functions. Except for the QUICK ones, each checks the time budget `patience` before it runs.
 
-    TRUSTED is true while `is_trusting`: the rows that are written then were checked before. A CHECK constraint that may
-    take long begins with it (nodes/storage/sqlite_layout.py)."""
+    TRUSTED returns `is_trusting()`, which is true while rows are written that have already been checked. A CHECK
+    constraint that may be slow tests TRUSTED first (nodes/storage/sqlite_layout.py).
+    """
     for name, (arguments, function) in SCALARS.items():
         called = function if name in QUICK else _patient(function, patience)
         connection.create_scalar_function(name, called, arguments, deterministic=True)

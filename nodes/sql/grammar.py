@@ -1,7 +1,6 @@
-"""PostgreSQL's grammar where sqlglot is lenient: tokens, and which of them may stand beside each other.
+"""Checks the tokens of a statement against PostgreSQL's grammar before sqlglot parses them.
 
-sqlglot takes other dialects' operators, clauses in any order, commas too many and words too few. Here tokens are looked
-at before it makes a tree of them: only PostgreSQL's words and signs in PostgreSQL's places reach it.
+sqlglot is lenient: it accepts operators of other dialects, clauses in any order, extra commas and missing keywords.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _TEST_ENDS = {
     "returning",
 }  # fmt: skip
 _OPERATORS = {"%", "+", "-", "/", "||", "=", "<>", "!=", "<", "<=", ">", ">=", "::", "is", "not", "and", "or"}
-_NOT_AFTER = {  # a word or sign -> what it cannot stand behind
+_NOT_AFTER = {  # token -> the tokens that it must not follow
     ",": {"(", "select", "distinct", "all", "returning", "group by", "order by", "as", *_OPERATORS},
     ")": {"as", "for", *_OPERATORS},
     "(": {".", ")"},
@@ -70,7 +69,7 @@ WORD = re.compile(r"[^\W\d][\w$]*", re.ASCII)
 
 
 def check(text: str, tokens: list[Token]) -> None:
-    """BadRequest or NotSupported for what is no PostgreSQL, or none that is known here."""
+    """Raises BadRequest for syntax that PostgreSQL rejects, and NotSupported for syntax that this store lacks."""
     for token in tokens:
         _check_token(text, token)
     for left, right in pairwise(tokens):
@@ -101,7 +100,7 @@ def _check_token(text: str, token: Token) -> None:
 
 
 def _check_words(text: str) -> None:
-    """sqlglot makes one token of some pairs of words (ORDER BY); anything else here is a foreign sign."""
+    """Accepts a token of several words, such as ORDER BY, and refuses unknown symbols."""
     if not all(WORD.fullmatch(word) for word in text.split()):
         raise NotSupported(f'the operator or sign "{text:.20}"')
 
@@ -131,7 +130,7 @@ def _check_neighbours(left: Token, right: Token) -> None:
 
 
 def _check_dots(tokens: list[Token]) -> None:
-    """A dot stands between names, the last of which may be a star; a number that begins with one is another matter."""
+    """Requires a name before a dot and a name or star after it, unless the dot begins a number."""
     for left, dot, right in zip(tokens, tokens[1:], tokens[2:], strict=False):
         is_number = right.token_type is TokenType.NUMBER and right.start == dot.end + 1
         if word_of(dot) == "." and not is_number:
@@ -146,9 +145,9 @@ def _may_be_name(token: Token) -> bool:
 
 
 def _check_types(tokens: list[Token]) -> None:
-    """Names of types that only other dialects have, where a type stands; anywhere else they are names like others."""
+    """Refuses type names of other dialects where a type is expected. Elsewhere they are ordinary names."""
     is_ddl = word_of(tokens[0]) in _DDL
-    casts = [False]  # for each nesting, whether it is CAST's
+    casts = [False]  # for each open parenthesis, whether it belongs to a CAST
     for previous, token, following in zip([tokens[0], *tokens], tokens, [*tokens[1:], tokens[-1]], strict=False):
         before = word_of(previous)
         if word_of(token) == "(":
@@ -164,7 +163,7 @@ def _check_types(tokens: list[Token]) -> None:
 
 
 def _check_typed_literals(tokens: list[Token]) -> None:
-    """`uuid '…'::text`: sqlglot would cast the text first."""
+    """Refuses `uuid '…'::text`, because sqlglot would apply the `::` first."""
     for type, literal, cast in zip(tokens, tokens[1:], tokens[2:], strict=False):
         is_literal = type.token_type in _TYPE_TOKENS and literal.token_type is TokenType.STRING
         if is_literal and word_of(cast) == "::":
@@ -172,7 +171,7 @@ def _check_typed_literals(tokens: list[Token]) -> None:
 
 
 def _check_not_null(tokens: list[Token]) -> None:
-    """`a NOT NULL` is a constraint in a DDL statement, and no PostgreSQL anywhere else."""
+    """Refuses `a NOT NULL` outside DDL, where PostgreSQL rejects it too."""
     if word_of(tokens[0]) in _DDL:
         return
     for operand, token, null in zip(tokens, tokens[1:], tokens[2:], strict=False):
@@ -193,7 +192,7 @@ def _check_beginning(tokens: list[Token]) -> None:
 
 
 def _check_lists(tokens: list[Token]) -> None:
-    """What stands behind INTO and a name, and what begins behind VALUES and SET. Columns may have these names, too."""
+    """Checks the token after `INTO name`, VALUES and SET. Note that a column may be called `values` or `set`."""
     keyword = {"insert": "values", "update": "set"}.get(word_of(tokens[0]))
     depth = 0
     for position, (token, following) in enumerate(pairwise(tokens) if keyword else ()):
@@ -208,8 +207,8 @@ def _check_lists(tokens: list[Token]) -> None:
 
 
 def _check_pairs(tokens: list[Token]) -> None:
-    """sqlglot takes a CASE without THEN, a BETWEEN without AND, and some functions without the last parenthesis."""
-    betweens, thens = [0], [0]  # what is open, for each nesting
+    """Refuses WHEN without THEN, BETWEEN without AND, and unbalanced parentheses, which sqlglot may accept."""
+    betweens, thens = [0], [0]  # unmatched BETWEENs and WHENs at each nesting level
     for before, word in pairwise(["", *map(word_of, tokens)]):
         if before == "as" and word != "(":
             continue  # any word may be an alias
@@ -233,8 +232,8 @@ def _close(betweens: int, thens: int) -> None:
 
 
 def _check_distinct_from(tokens: list[Token]) -> None:
-    """`a IS DISTINCT FROM b IS NULL` is no PostgreSQL; sqlglot would put parentheses of its own around it."""
-    ends = ["(open)"]  # for each nesting, whether a test has begun that nothing may chain to
+    """Refuses `a IS DISTINCT FROM b IS NULL`, as PostgreSQL does. sqlglot would add parentheses and accept it."""
+    ends = ["(open)"]  # for each nesting level, whether we are inside IS DISTINCT FROM
     for previous, token in pairwise(tokens):
         word = word_of(token)
         if word in ("(", "case"):
@@ -251,7 +250,7 @@ def _check_distinct_from(tokens: list[Token]) -> None:
 
 
 def _check_clause_order(tokens: list[Token]) -> None:
-    """Clauses come in PostgreSQL's order, each at most once (LIMIT and OFFSET in either)."""
+    """Requires PostgreSQL's order of clauses, each at most once. LIMIT and OFFSET may be swapped."""
     depth, last, seen = 0, 0, set()
     for previous, token in pairwise(tokens):
         word = first_word(token)

@@ -1,7 +1,7 @@
-"""Plans of INSERT: rows are made whole at the gateway, for their keys say where they go.
+"""Plans INSERT. The gateway computes complete rows, because it needs their keys to choose the shards.
 
-*Invariants*: what a row's values are does not depend on the shard; RETURNING gives rows in the order of VALUES.
-*Left out*: INSERT of a query, ON CONFLICT.
+*Invariants*: a row's values do not depend on its shard. RETURNING gives rows in the order of VALUES.
+*Left out*: INSERT from a query, ON CONFLICT.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from sqlglot import exp
 
 from nodes.errors import ConstraintViolation, NotSupported, TooLarge
 from nodes.requests import Column, Params, Value
-from nodes.sql.binding import Arguments, Keys, Pool, given, last_parameter
-from nodes.sql.bound import Bound, Given, Merge
+from nodes.sql.binding import Arguments, Keys, Pool, decoded, last_parameter
+from nodes.sql.bound import Bound, Decoded, Merge
 from nodes.sql.evaluate import evaluate
 from nodes.sql.expressions import Parameters, Scope, only, translate
 from nodes.sql.names import syntax_error
@@ -25,11 +25,8 @@ from nodes.sql.writes import arguments, is_default, target_column
 
 
 class InsertPlan:
-    """INSERT: rows are made whole at the gateway, then each goes to its shard.
-
-    `rows` holds for each row and each of the table's columns a position in the pool: parameters, constants, and the
-    values of the `computed` expressions.
-    """
+    """`rows` holds a pool position for every column of every row. The pool has the parameters, the constants, and then
+    the values of the `computed` expressions."""
 
     kind = "insert"
     reads_only = False
@@ -44,9 +41,9 @@ class InsertPlan:
         self.keys = Keys(table, table.primary_key, len(table.primary_key))
         self.key_columns = table.primary_key
         self.returning = ""
-        self.returning_values = 0  # parameters that RETURNING names stand in front of the rows' values
+        self.returning_values = 0  # the parameters that RETURNING uses come before the rows' values
         self.columns: tuple[Column, ...] = ()
-        self.give: Given = ()
+        self.decode: Decoded = ()
         self.tables = [(table.id, table.version)]
         self.above = Lock(table.id, b"", "IX")
         self.head = f"INSERT INTO {table.physical} ({', '.join(quote(c.name) for c in table.columns)}) VALUES "
@@ -59,10 +56,10 @@ class InsertPlan:
             pool = pool + self.constants
         if len(self.rows) == 1:
             fragments = self._one(statement_number, pool, shards)
-            return Bound("insert", fragments, Merge(self.give), self.columns, expect_rows)
+            return Bound("insert", fragments, Merge(self.decode), self.columns, expect_rows)
         order: list[tuple[int, int]] = []
         fragments = self._many(statement_number, pool, shards, order)
-        return Bound("insert", fragments, Merge(self.give, order=order), self.columns, expect_rows)
+        return Bound("insert", fragments, Merge(self.decode, order=order), self.columns, expect_rows)
 
     def _locate(self, row: list[Value], shards: int) -> tuple[list[bytes], int]:
         values = [row[i] for i in self.key_columns]
@@ -85,12 +82,12 @@ class InsertPlan:
         return {shard: self._fragment(number, pool, row, locks)}
 
     def _fragment(self, number: int, pool: list[Value], values: list[Value], locks: list[Lock]) -> Fragment:
-        """The rows whose values these are, one after the other."""
+        """`values` holds the values of all rows as one flat list."""
         width = len(self.rows[0])
         sql = self.head + _placeholders(width, len(values) // width, self.returning_values) + self.returning
         if self.returning_values:
             values = pool[: self.returning_values] + values
-        return Fragment(number, sql, values, self.tables, locks, True, point=True)
+        return Fragment(number, sql, values, self.tables, locks, writes=True, point=True)
 
     def _many(self, number: int, pool: list[Value], shards: int, order: list[tuple[int, int]]) -> dict[int, Fragment]:
         rows_of: dict[int, list[Value]] = {}
@@ -120,7 +117,7 @@ def _too_many_values() -> TooLarge:
 
 @lru_cache(maxsize=1024)
 def _placeholders(width: int, rows: int, before: int) -> str:
-    """`(?1, ?2), (?3, ?4)`, behind `before` others."""
+    """Returns placeholders such as `(?1, ?2), (?3, ?4)`, numbered from `before + 1`."""
     groups = (", ".join(f"?{before + row * width + i + 1}" for i in range(width)) for row in range(rows))
     return ", ".join(f"({group})" for group in groups)
 
@@ -141,7 +138,7 @@ def plan_insert(parsed: Parsed, node: exp.Insert, table: TableDef, name: str, ta
     pool = Pool(parameters.total)
     placed, computed = _place(rest, rows, pool)
     plan = InsertPlan(table, placed, pool, computed, arguments(parsed, parameters))
-    plan.returning, plan.columns, plan.give = result, columns, given(columns)
+    plan.returning, plan.columns, plan.decode = result, columns, decoded(columns)
     plan.returning_values = last_parameter(result)
     return plan
 
@@ -158,7 +155,7 @@ def _target_positions(scope: Scope, targets: list[exp.Expr]) -> list[int]:
 
 
 def _typed_rows(scope: Scope, table: TableDef, positions: list[int], nodes: list[exp.Expr]) -> list[dict[int, Typed]]:
-    """For each row the values that it gives, by the positions of their columns."""
+    """Returns the explicit values of each row, by column position."""
     widths = [len(node.expressions) if isinstance(node, exp.Tuple) else 1 for node in nodes]
     if 0 in widths:
         raise syntax_error('at or near ")"')
@@ -180,8 +177,8 @@ def _typed_rows(scope: Scope, table: TableDef, positions: list[int], nodes: list
 
 
 def _place(rest: list[Typed], rows: list[dict[int, Typed]], pool: Pool) -> tuple[list[list[int]], str]:
-    """Pool positions for all values of all columns, and the expressions that are only worked out at bind. `rest` are
-    the defaults, which are placed once: a short text may give many rows of a wide table."""
+    """Returns the pool position of every value, and the SQL of the expressions to evaluate at bind time. The defaults
+    (`rest`) are placed only once, because a short text may insert many rows into a wide table."""
     computed: list[Typed] = []
     constants: dict[tuple[str, str], int] = {}
 

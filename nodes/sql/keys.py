@@ -1,11 +1,11 @@
-"""Keys as bytes: one function serves locks, the shard hash and comparison (docs/architecture/5-shard-transactions.md).
+"""Encodes keys as bytes for locks, the shard hash and comparison (docs/architecture/5-shard-transactions.md).
 
-*Invariants*: for one list of types `encode` is injective, and bytes compare as the rows' keys do (integers by value,
-text and bytes bytewise, false before true; -0.0 is 0.0, and NaN comes last). INT and BIGINT encode alike, so a key does
-not change with its column's width. No value's bytes are the beginning of another's of its type, and none are empty. So
-the bytes of a key's first columns are the beginning of those of exactly the keys that have these values there, and
-differ from those of every key of more columns or fewer: one name space for all nodes of the lock tree, b"" the table.
-*Left out*: NULL, which no key holds.
+*Invariants*:
+- For a given list of types, `encode` is injective and preserves order. Integers sort by value, text and bytes bytewise,
+  and false before true. -0.0 equals 0.0, and NaN comes last. Keys never contain NULL.
+- INT and BIGINT encode alike, so a key does not depend on the width of its column.
+- No encoded value is empty or a prefix of another value of its type. So the encoding of some leading columns is a
+  prefix of exactly the keys with those values, and every node of the lock tree has a unique name (b"" is the table).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def _integer(value: Value) -> bytes:
 
 
 def _text(value: Value) -> bytes:
-    """Text holds no NUL, so one closes it and sorts before every longer text."""
+    """Terminates the text with NUL, which no text contains and which sorts before every other byte."""
     return str(value).encode() + b"\0"
 
 
@@ -41,15 +41,15 @@ def _boolean(value: Value) -> bytes:
 
 
 def _double(value: Value) -> bytes:
-    """Its bits, with the sign turned round and negative ones upside down."""
+    """Flips the sign bit of a positive number and all bits of a negative one, so that the bytes sort by value."""
     if value == NAN:
         return b"\xff" * 8
-    (bits,) = struct.unpack(">Q", struct.pack(">d", value + 0.0))  # which makes 0.0 of -0.0
+    (bits,) = struct.unpack(">Q", struct.pack(">d", value + 0.0))  # adding 0.0 turns -0.0 into 0.0
     return int(bits ^ (_SIGN if bits < _SIGN else 2 * _SIGN - 1)).to_bytes(8, "big")
 
 
 def _bytes(value: Value) -> bytes:
-    """A zero is written as 0 255, and 0 0 closes it: nothing else begins with less."""
+    """Escapes a zero byte as 0 255 and terminates with 0 0, which sorts before any continuation."""
     return bytes(value).replace(b"\0", b"\0\xff") + b"\0\0"
 
 
@@ -111,7 +111,7 @@ _READERS: dict[str, Reader] = {
 
 @lru_cache(maxsize=4096)
 def encoder(types: tuple[str, ...]) -> Encoder:
-    """`encode` for these types, worked out once."""
+    """Returns `encode`, specialized for these types."""
     parts = [_PARTS[name] for name in types]
     if len(parts) == 1:
         part = parts[0]
@@ -120,14 +120,13 @@ def encoder(types: tuple[str, ...]) -> Encoder:
 
 
 def encode(types: Sequence[str], values: Sequence[Value]) -> bytes:
-    """The key as bytes; `values` fit `types` and hold no None."""
+    """Encodes a key. The `values` must match `types` and must not be None."""
     return encoder(tuple(types))(values)
 
 
 @lru_cache(maxsize=4096)
 def path_encoder(types: tuple[str, ...]) -> PathEncoder:
-    """The nodes on the way to a key of these types: its first column, its first two and so on, all of them last. Values
-    behind those are not looked at."""
+    """Returns a function that encodes every prefix of a key, shortest first. It ignores surplus values."""
     parts = [_PARTS[name] for name in types]
     if len(parts) == 1:
         part = parts[0]
@@ -145,7 +144,7 @@ def path_encoder(types: tuple[str, ...]) -> PathEncoder:
 
 
 def decode(types: Sequence[str], key: bytes) -> list[Value]:
-    """The values of a key's first columns, as many as `key` has bytes for; `types` are those of a full key."""
+    """Decodes a key or a key prefix. `types` describes the full key."""
     values = []
     for name in types:
         if not key:
@@ -156,20 +155,19 @@ def decode(types: Sequence[str], key: bytes) -> list[Value]:
 
 
 def slot_of(key: bytes) -> int:
-    """The slot of an encoded shard key, 0 to SHARD_SLOTS - 1."""
+    """Hashes an encoded shard key to a slot from 0 to SHARD_SLOTS - 1."""
     return int(xxhash.xxh3_64_intdigest(key) % SHARD_SLOTS)
 
 
 def shard_slot(types: Sequence[str], values: Sequence[Value]) -> int:
-    """The slot of a shard key."""
     return slot_of(encode(types, values))
 
 
 def shard_of_slot(slot: int, shards: int) -> int:
-    """The number of the user shard (1 to `shards`) that owns the slot."""
+    """Returns the user shard (1 to `shards`) that owns the slot."""
     return 1 + slot * shards // SHARD_SLOTS
 
 
 def slots_of_shard(shard: int, shards: int) -> tuple[int, int]:
-    """The first and the last slot that the user shard owns."""
+    """Returns the first and the last slot that the user shard owns."""
     return -(-(shard - 1) * SHARD_SLOTS // shards), -(-shard * SHARD_SLOTS // shards) - 1

@@ -1,8 +1,8 @@
-"""The end of a SELECT that locks what it finds: FOR UPDATE, FOR SHARE, with NOWAIT or SKIP LOCKED.
+"""Parses the locking clause of a SELECT: FOR UPDATE or FOR SHARE, with NOWAIT or SKIP LOCKED.
 
-sqlglot takes other dialects' forms of it too, in any place; so PostgreSQL's is read here, from the tokens.
-*Left out*: FOR NO KEY UPDATE and FOR KEY SHARE, which are for foreign keys; FOR READ ONLY; several in one statement
-(0A000).
+It reads the tokens directly, because sqlglot also accepts the forms of other dialects, in any position.
+
+*Left out* (0A000): FOR NO KEY UPDATE and FOR KEY SHARE, which serve foreign keys; FOR READ ONLY; several clauses.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from nodes.sql.tokens import first_word, word_of
 
 
 class Locking(NamedTuple):
-    """FOR UPDATE (`mode` X) or FOR SHARE (S) at the end of a SELECT; `of` are the tables that it names."""
+    """`mode` is X for FOR UPDATE and S for FOR SHARE. `of` lists the tables that the clause names."""
 
     mode: str
     wait: int
@@ -31,7 +31,7 @@ class Locking(NamedTuple):
 
 
 def split_locking(tokens: list[Token]) -> tuple[list[Token], Locking | None]:
-    """FOR UPDATE and its like, which stand behind everything or before LIMIT and OFFSET, are taken off a SELECT."""
+    """Splits off the locking clause, which comes last or directly before LIMIT and OFFSET."""
     if word_of(tokens[0]) != "select" or "for" not in {token.text[:3].lower() for token in tokens}:
         return tokens, None
     depth, bound_before = 0, False
@@ -54,7 +54,7 @@ def split_locking(tokens: list[Token]) -> tuple[list[Token], Locking | None]:
 
 
 def _locking(tokens: list[Token]) -> tuple[Locking, int]:
-    """What stands behind FOR, and how many tokens of it there are."""
+    """Parses the tokens after FOR. Returns the clause and the number of tokens that it used."""
     words = [word_of(token) for token in tokens]
     for strength in ("no key update", "key share", "read only"):
         if " ".join(words).startswith(strength):

@@ -1,8 +1,9 @@
-"""TIMESTAMPTZ: microseconds since 1970-01-01 UTC in the engine, an aware `datetime` in results, ISO 8601 as text.
+"""Implements TIMESTAMPTZ: microseconds since 1970 in the engine, an aware `datetime` in results, ISO 8601 as text.
 
-There is no session, so there is no session's time zone: text is written in UTC, as PostgreSQL does with `TimeZone =
-'UTC'`, and a text without an offset is refused rather than guessed.
-*Left out*: years outside 1 to 9999, infinity, PostgreSQL's other ways of writing a time, names of time zones.
+There is no session time zone. Times are formatted as in PostgreSQL with `TimeZone = 'UTC'`, and a text without an
+offset is refused.
+
+*Left out*: years outside 1 to 9999, infinity, PostgreSQL's other time formats, names of time zones.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _WORDS = {"now", "today", "tomorrow", "yesterday", "epoch", "infinity", "-infini
 
 
 def text_to_moment(text: str | None) -> int | None:
-    """22007 for what is no time at all, 22008 for a field out of range, 0A000 for what is written in another way."""
+    """Parses ISO 8601. Raises 22007 for invalid text, 22008 for a field out of range, and 0A000 for other formats."""
     if text is None:
         return None
     word = text.strip(SPACES)
@@ -46,7 +47,7 @@ def _from_fields(text: str, found: re.Match[str]) -> int:
     offset_hours, offset_minutes = int(found[9] or 0), int(found[10] or 0)
     if offset_hours > _MAX_OFFSET_HOURS or offset_minutes > 59:
         raise SqlError("22009", f'time zone displacement out of range: "{text}"')
-    # PostgreSQL takes the second 60 and the time 24:00.
+    # PostgreSQL accepts the second 60 and the time 24:00.
     if hour > 24 or minute > 59 or second > 60 or (hour == 24 and minute + second + micros):
         raise _out_of_range(text)
     try:
@@ -65,14 +66,14 @@ def _out_of_range(text: str) -> SqlError:
 
 
 def check(micros: int) -> int:
-    """Within the years that a datetime has."""
+    """Refuses a time that a `datetime` cannot represent."""
     if not _FIRST <= micros <= _LAST:
         raise NotSupported("a time outside the years 1 to 9999")
     return micros
 
 
 def from_datetime(value: datetime) -> int:
-    """Of an aware datetime."""
+    """Converts an aware datetime to microseconds since 1970."""
     return (value.astimezone(UTC) - _EPOCH) // _MICROSECOND
 
 
@@ -85,7 +86,7 @@ _LAST = from_datetime(datetime.max.replace(tzinfo=UTC))
 
 
 def moment_to_text(micros: int | None) -> str | None:
-    """As PostgreSQL writes it in UTC: no zeros behind the last digit of the fraction."""
+    """Formats the time as PostgreSQL does in UTC, without trailing zeros in the fraction."""
     if micros is None:
         return None
     moment = to_datetime(micros)

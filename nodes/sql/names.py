@@ -1,4 +1,4 @@
-"""Names as PostgreSQL reads them, and what is said of text that it does not read."""
+"""Reads identifiers as PostgreSQL does, and builds syntax errors."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from nodes.sql.words import RESERVED_WORDS, VALUE_WORDS
 
 
 def name_of(node: exp.Expr) -> str:
-    """The name that stands in this place of a tree."""
+    """Returns the name of an identifier node. Any other node is a syntax error."""
     if not isinstance(node, exp.Identifier):
         raise syntax_error(f'at or near "{written(node):.40}"')
     return identifier(node.this, bool(node.args.get("quoted")))
 
 
 def written(node: exp.Expr) -> str:
-    """The SQL of this part of a tree; sqlglot builds some trees that it cannot write, and then the part's name."""
+    """Returns the SQL of a node, or its class name if sqlglot cannot generate SQL for it."""
     try:
         return node.sql("postgres")
     except ValueError:
@@ -28,7 +28,7 @@ def syntax_error(message: str) -> BadRequest:
 
 
 def identifier(name: str, quoted: bool) -> str:
-    """A name as PostgreSQL keeps it: folded unless quoted, cut at 63 bytes; reserved words are refused."""
+    """Truncates a name to 63 bytes. An unquoted name is also case-folded, and must not be a reserved word."""
     if not quoted:
         if not name or not all(character.isalnum() or character in "_$" for character in name) or name[0].isdigit():
             raise syntax_error(f'at or near "{name:.63}"')

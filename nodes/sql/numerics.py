@@ -1,10 +1,10 @@
-"""NUMERIC as PostgreSQL 15 means it: constants, results of SUM and AVG, and what is worked out of them; no column.
+"""Implements PostgreSQL 15's NUMERIC for constants, SUM, AVG and expressions over them. No column has this type.
 
-In the engine a NUMERIC is its text, which keeps every digit that PostgreSQL shows. Comparisons are of its `key`, a text
-that sorts as the value does; ORDER BY, GROUP BY and DISTINCT name the collation `pg_numeric`, which sorts by it. NULL
-in gives NULL out.
-*Invariants*: the number of digits behind the point is PostgreSQL's (`dscale`), through every operation. No number has
-more than MAX_DIGITS digits: what is done with it is cheap, and within the 4,300 that Python reads and writes.
+The engine holds a NUMERIC as text, with every digit that PostgreSQL shows. Comparisons use its sort `key`; ORDER BY,
+GROUP BY and DISTINCT use the same key through the collation `pg_numeric`. A NULL argument gives NULL.
+
+*Invariants*: every operation yields the same number of decimal places as in PostgreSQL (`dscale`). No number exceeds
+MAX_DIGITS, which keeps operations cheap and stays below Python's limit of 4,300 digits.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from nodes.sql.semantics import BIGINT_MAX, BIGINT_MIN, INT_MAX, INT_MIN, SPACES
 
 COLLATION = "pg_numeric"
 MAX_LENGTH = 1_000  # characters of a constant
-MAX_DIGITS = 4_000  # of any number, before the point and behind it
+MAX_DIGITS = 4_000  # counts the digits on both sides of the point
 
 _MIN_SIGNIFICANT_DIGITS, _MAX_QUOTIENT_SCALE, _DIGITS_IN_GROUP = 16, 1_000, 4
 _CONSTANT = re.compile(r"([0-9]*+)(?:\.([0-9]*+))?(?:[eE]([+-]?[0-9]++))?")
 _TOO_LONG = 10**MAX_DIGITS
-_MIDDLE = 500_000  # a number of digits added to it has six digits itself
+_MIDDLE = 500_000  # a bias that makes every exponent in a sort key six digits long
 _COMPLEMENT = str.maketrans("0123456789", "9876543210")
 
 
 class Number(NamedTuple):
-    """`units` of 10**-`scale`."""
+    """Represents `units * 10**-scale`."""
 
     units: int
     scale: int
@@ -43,12 +43,11 @@ class Number(NamedTuple):
         return f"{sign}{whole}.{rest}" if rest else sign + whole
 
     def at(self, scale: int) -> int:
-        """Its units at a scale that is not smaller."""
+        """Returns the units at an equal or larger scale."""
         return int(self.units * 10 ** (scale - self.scale))
 
 
 def number(value: str | int) -> Number:
-    """Of the engine's text, or of an integer."""
     if isinstance(value, int):
         return Number(value, 0)
     whole, _, rest = value.partition(".")
@@ -56,7 +55,7 @@ def number(value: str | int) -> Number:
 
 
 def stored(value: Number) -> str:
-    """Its text, as the engine holds it; 0A000 for one of more than MAX_DIGITS digits."""
+    """Returns the engine's text. Raises 0A000 for more than MAX_DIGITS digits."""
     if value.scale > MAX_DIGITS or abs(value.units) >= _TOO_LONG:
         raise NotSupported(f"a NUMERIC of more than {MAX_DIGITS} digits")
     return str(value)
@@ -67,7 +66,7 @@ def too_long(text: str) -> NotSupported:
 
 
 def constant_text(text: str) -> str:
-    """A constant as a client wrote it, as PostgreSQL shows it: `1.50e1` is 15.0."""
+    """Normalizes a constant as PostgreSQL does: `1.50e1` becomes 15.0."""
     if len(text) > MAX_LENGTH:
         raise too_long(text)
     found = _CONSTANT.fullmatch(text)
@@ -101,7 +100,7 @@ def _product(left: Number, right: Number) -> Number:
 
 
 def _first_group(value: Number) -> tuple[int, int]:
-    """(weight, first digit) in base 10,000, aligned at the point; of zero (0, 0)."""
+    """Returns (weight, first digit) in base 10,000, aligned at the point. Zero gives (0, 0)."""
     digits = str(abs(value.units)).rjust(value.scale + 1, "0")
     whole, rest = digits[: len(digits) - value.scale].lstrip("0"), digits[len(digits) - value.scale :]
     if whole:
@@ -115,7 +114,7 @@ def _first_group(value: Number) -> tuple[int, int]:
 
 
 def _quotient(left: Number, right: Number) -> Number:
-    """PostgreSQL's `select_div_scale`: at least 16 significant digits by an estimate, rounded half away from zero."""
+    """Follows PostgreSQL's `select_div_scale`: aims at 16 or more significant digits, rounds half away from zero."""
     if right.units == 0:
         raise SqlError("22012", "division by zero")
     (weight, digit), (other_weight, other_digit) = _first_group(left), _first_group(right)
@@ -148,7 +147,7 @@ def absolute(value: Any) -> str | None:
 
 
 def exact_sum(high: int | None, low: int | None) -> str | None:
-    """A sum of BIGINTs from the sums of their upper parts (`>> 32`) and of their lower 32 bits."""
+    """Combines the sums of the upper and the lower 32 bits of BIGINTs."""
     return None if high is None or low is None else str((high << 32) + low)
 
 
@@ -178,7 +177,7 @@ def numeric_to_int8(value: str | None) -> int | None:
 
 
 def text_to_numeric(text: str | None) -> str | None:
-    """PostgreSQL's input function; 22P02."""
+    """Parses as PostgreSQL does. Raises 22P02."""
     if text is None:
         return None
     word = text.strip(SPACES)
@@ -191,7 +190,7 @@ def text_to_numeric(text: str | None) -> str | None:
 
 
 def double_to_numeric(value: Double | None) -> str | None:
-    """15 significant digits."""
+    """Rounds to 15 significant digits."""
     if value is None:
         return None
     if not math.isfinite(float(value)):
@@ -201,8 +200,8 @@ def double_to_numeric(value: Double | None) -> str | None:
 
 @lru_cache(maxsize=4096)
 def key(value: str | None) -> str | None:
-    """A text that sorts as the value does among others, and is one for all that are equal: its sign, how many digits
-    stand before the point (or zeros behind it), its digits. Of negative ones all that the other way round."""
+    """Returns a text that sorts by value and is the same for equal values. It consists of the sign, the biased exponent
+    and the digits. For a negative number, exponent and digits are complemented."""
     if value is None:
         return None
     whole, _, rest = value.lstrip("-").partition(".")
@@ -214,13 +213,13 @@ def key(value: str | None) -> str | None:
 
 
 def compare(left: str, right: str) -> int:
-    """The collation: -1, 0 or 1 by value."""
+    """Implements the collation: returns -1, 0 or 1."""
     one, other = key(left) or "", key(right) or ""
     return (one > other) - (one < other)
 
 
 def unless_equal(left: str | None, right: str | None) -> str | None:
-    """NULLIF."""
+    """Implements NULLIF."""
     return None if key(left) == key(right) else left
 
 

@@ -1,6 +1,6 @@
-"""Operators and functions of expressions; importing this module makes them known to `nodes.sql.expressions`.
+"""Translates operators. Importing this module registers them with `nodes.sql.expressions`.
 
-Whether operands are grouped as PostgreSQL groups them was checked before (`nodes.sql.precedence`).
+`nodes.sql.precedence` has already checked that the operands are grouped as in PostgreSQL.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ _ARITHMETIC: dict[type[exp.Expr], tuple[str, int]] = {
 
 
 def no_operator(sign: str, *items: Typed) -> Exception:
-    """42883 as PostgreSQL words it."""
     words = [types.WORDS[item.type] for item in items]
     shown = f"{sign} {words[0]}" if len(words) == 1 else f"{words[0]} {sign} {words[1]}"
     return mismatch("42883", f"operator does not exist: {shown}")
@@ -55,7 +54,7 @@ def _logic(scope: Scope, node: exp.And | exp.Or) -> Typed:
 
 
 def joined(scope: Scope, word: str, level: int, left: Typed, right: Typed) -> Typed:
-    """AND or OR. SQLite works out both sides of a value: where the right one may fail, it waits for the left one."""
+    """Builds AND or OR. SQLite evaluates both operands, so a CASE guards a right operand that may fail."""
     if "pg_" not in right.sql:
         return Typed(BOOLEAN, f"{wrapped(left)} {word} {wrapped(right)}", level)
     scope.parameters.repeat(right)
@@ -92,7 +91,7 @@ def _is(scope: Scope, node: exp.Is) -> Typed:
 
 
 def same_type(scope: Scope, sign: str, left: Typed, right: Typed) -> tuple[Typed, Typed]:
-    """Both operands of a comparison, in types that compare; 42883."""
+    """Casts the operands of a comparison to comparable types. Raises 42883 if there are none."""
     if UNKNOWN == left.type == right.type:
         return scope.coerce(left, TEXT), scope.coerce(right, TEXT)
     if left.type == UNKNOWN:
@@ -116,8 +115,8 @@ def compare(scope: Scope, sign: str, left: Typed, right: Typed, engine_sign: str
 
 
 def again(scope: Scope, node: exp.Expr, item: Typed) -> Typed:
-    """An operand that was translated before, for another comparison. Translating it once more would double the work
-    with each nesting; only a parameter may have a type now that it had not."""
+    """Reuses a translated operand, because translating it again would double the work at each nesting level. An untyped
+    operand is the exception: a parameter may have received its type meanwhile."""
     scope.parameters.repeat(item)
     return translate(scope, node) if item.type == UNKNOWN else item
 
@@ -160,7 +159,7 @@ def _between(scope: Scope, node: exp.Between) -> Typed:
 
 @translates(exp.In)
 def _in(scope: Scope, node: exp.In) -> Typed:
-    """PostgreSQL makes one array of the values without columns, and compares the others one by one after it."""
+    """Follows PostgreSQL: the values without columns form one array, and the others are then compared one by one."""
     only(node, "this", "expressions")
     if not node.expressions:
         raise syntax_error("an empty IN list")
@@ -181,14 +180,14 @@ def _in(scope: Scope, node: exp.In) -> Typed:
 
 
 def _listed(scope: Scope, node: exp.Expr) -> tuple[Typed, bool]:
-    """A value, and whether columns are in it."""
+    """Returns the translated value, and whether it refers to a column."""
     before = len(scope.used_columns)
     value = translate(scope, node)
     return value, len(scope.used_columns) > before
 
 
 def _array_type(items: list[Typed]) -> str:
-    """The common type of a list, "" if it has none."""
+    """Returns the common type of a list, or "" if it has none."""
     known = {item.type for item in items} - {UNKNOWN}
     if known and known <= set(NUMBERS):
         return max(known, key=NUMBERS.index)
@@ -246,7 +245,7 @@ _FUNCTIONS = {"+": "add", "-": "subtract", "*": "multiply", "/": "divide", "%": 
 
 
 def arithmetic(scope: Scope, sign: str, level: int, left: Typed, right: Typed) -> Typed:
-    """+ - * / % of numbers; of integers checked wherever the result could leave its type."""
+    """Translates + - * / %. An integer result gets a range check wherever it could overflow."""
     if UNKNOWN == left.type == right.type:
         raise mismatch("42725", f"operator is not unique: unknown {sign} unknown")
     if TIMESTAMPTZ in (left.type, right.type) and sign in "+-":
@@ -270,7 +269,7 @@ def arithmetic(scope: Scope, sign: str, level: int, left: Typed, right: Typed) -
 
 
 def bounds(sign: str, left: Typed, right: Typed) -> tuple[int, int]:
-    """The least and greatest exact result of + - *."""
+    """Returns the smallest and the largest possible result of +, - or *."""
     if sign == "+":
         return left.low + right.low, left.high + right.high
     if sign == "-":
@@ -284,7 +283,7 @@ def computed(sign: str, level: int, to: str, left: Typed, right: Typed) -> Typed
 
 
 def checked(to: str, sql: str, level: int, within: tuple[int, int]) -> Typed:
-    """An integer expression, with a range check unless `within` shows that it needs none."""
+    """Wraps an integer expression in a range check, unless its bounds (`within`) prove that it fits."""
     low, high = types.RANGES[to]
     if low <= within[0] and within[1] <= high:
         result = Typed(to, sql, level)
@@ -294,7 +293,7 @@ def checked(to: str, sql: str, level: int, within: tuple[int, int]) -> Typed:
 
 
 def divided(sign: str, to: str, left: Typed, right: Typed) -> Typed:
-    """By a known divisor other than 0 and -1 SQLite does as PostgreSQL does."""
+    """Uses SQLite's own operator for a constant divisor other than 0 and -1, where it agrees with PostgreSQL."""
     plain = right.constant is not NOTHING and right.constant not in (None, 0, -1)
     if plain:
         return Typed(to, f"{wrapped(left)} {sign} {right.sql}", MULTIPLY)

@@ -1,9 +1,9 @@
-"""From a client's text to one syntax tree: sqlglot parses; what it takes and PostgreSQL does not is refused here.
+"""Parses a client's text into one syntax tree, and refuses syntax that sqlglot accepts but PostgreSQL does not.
 
-sqlglot is lenient, so tokens are looked at first (`grammar.py`). Grouping by precedence is checked where expressions
-are translated.
-*Invariants*: whatever style they had (`$1`, `?`, `:name`), parameters come out as `$1`..`$n`; styles do not mix.
-*Left out*: everything outside the statements of `nodes.sql.plan`: refused by name.
+`grammar.py` checks the tokens before sqlglot parses them, and `precedence.py` checks the tree afterwards.
+
+*Invariant*: a statement uses one style of parameters (`$1`, `?` or `:name`), and they come out as `$1`..`$n`.
+*Left out*: statements that `nodes.sql.plan` does not list. They are refused by name.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from nodes.sql.tokens import QUOTED, word_of
 from nodes.sql.words import REFUSED_STATEMENTS
 
 MAX_PARAMETERS = 32_000
-# Planning holds the node's loop. Measured: 2 us for a character that is a token, and 15 to 20 for a token after that.
+# These limits bound the planning time. Measured: 2 us to scan a one-character token, then 15 to 20 us per token.
 MAX_LENGTH, MAX_TOKENS = 100_000, 10_000
 
 
@@ -33,7 +33,7 @@ _DIGITS = re.compile("[0-9]+")
 
 
 class Parsed(NamedTuple):
-    """`text` has `$n` parameters; `names` are those of `:name` parameters in order of first use (None: a list)."""
+    """`text` has `$n` parameters. `names` lists `:name` parameters by first use, and is None for positional ones."""
 
     text: str
     tree: exp.Expr
@@ -44,8 +44,7 @@ class Parsed(NamedTuple):
 
 
 def parse(text: str) -> Parsed:
-    """One statement as a tree; 42601 for bad syntax, 0A000 for what is not supported, 22021 for a NUL, 54000 for a text
-    that is too long."""
+    """Parses one statement. Raises 42601 (bad syntax), 0A000 (unsupported), 22021 (a NUL) or 54000 (too long)."""
     if len(text) > MAX_LENGTH:
         raise _too_long(f"{MAX_LENGTH} characters")
     if "\0" in text:
@@ -69,10 +68,9 @@ def parse(text: str) -> Parsed:
 
 
 def _complaint(error: ParseError) -> str:
-    """sqlglot's, without the names of its classes: it knows the token at which it stopped, or behind which one is
-    missing."""
-    told = error.errors[0] if error.errors else {}
-    near, words = told.get("highlight") or "", str(told.get("description"))
+    """Rewords sqlglot's error so that it names the offending token instead of sqlglot's classes."""
+    first = error.errors[0] if error.errors else {}
+    near, words = first.get("highlight") or "", str(first.get("description"))
     if words.startswith("Expecting "):
         return f'{words.removeprefix("Expecting ")} is missing, at or near "{near:.40}"'
     is_missing = words.startswith("Required ") or "SENTINEL" in words
@@ -111,7 +109,7 @@ def _one_statement(tokens: list[Token]) -> list[Token]:
 
 
 def _number_parameters(text: str, tokens: list[Token]) -> tuple[str, list[str] | None, int, bool]:
-    """The text with `$n` for every parameter; names, number of parameters, whether the text was changed."""
+    """Rewrites parameters as `$n`. Returns the text, the names, the parameter count, and whether the text changed."""
     found = [(kind, token, value) for kind, token, value in _parameters(tokens)]
     styles = {kind for kind, _, _ in found}
     if len(styles) > 1:
@@ -131,7 +129,7 @@ def _number_parameters(text: str, tokens: list[Token]) -> tuple[str, list[str] |
 
 
 def _parameters(tokens: list[Token]) -> list[tuple[str, Token, str]]:
-    """(style, token, number or name) of each parameter."""
+    """Returns (style, token, number or name) for each parameter."""
     found = []
     for position, token in enumerate(tokens):
         if token.text == "?" and token.token_type is TokenType.PLACEHOLDER:
@@ -150,7 +148,7 @@ def _parameters(tokens: list[Token]) -> list[tuple[str, Token, str]]:
 
 
 def _split_shard_by(text: str, tokens: list[Token]) -> tuple[str, list[Token], list[str] | None]:
-    """`SHARD BY (a, b)` at the end of CREATE TABLE is taken off: tokens without it, and its column names."""
+    """Splits `SHARD BY (a, b)` off the end of CREATE TABLE. Returns the text, the other tokens and the columns."""
     if word_of(tokens[0]) != "create":
         return text, tokens, None
     for position in range(2, len(tokens) - 1):
@@ -161,7 +159,7 @@ def _split_shard_by(text: str, tokens: list[Token]) -> tuple[str, list[Token], l
 
 
 def _column_list(tokens: list[Token]) -> list[str]:
-    """The names of `( a , b )`, folded."""
+    """Returns the case-folded names in `(a, b)`."""
     inner = tokens[1:-1]
     signs = [word_of(token) for token in (tokens[0], *inner[1::2], tokens[-1])] if len(tokens) > 2 else []
     is_list = signs == ["(", *[","] * (len(inner) // 2), ")"] and len(inner) % 2 == 1

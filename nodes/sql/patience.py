@@ -1,11 +1,11 @@
-"""How long SQL may run where other work waits for it: on a node's event loop.
+"""Limits how long SQL may run on a node's event loop, where other work waits for it.
 
-Statements that touch rows by key run there, because they take microseconds. But a key says nothing about what else a
-statement does: one call of LIKE can take a second. So a budget of time is set around them, and every function whose
-cost grows with its arguments looks at it, and at their length, before it begins. `TakesLong` breaks the statement off;
-it changed nothing yet, and a helper process runs it again from the beginning (nodes/helpers).
+Statements that access rows by key run on the loop, because they usually take microseconds. But a single LIKE can take a
+second, so they get a time budget. Every function whose cost grows with its arguments first checks the budget and the
+size of the arguments. `TakesLong` interrupts the statement before it has changed anything, and a helper process runs it
+again (nodes/helpers).
 
-*Invariant*: between two looks at the clock lies at most one call with short arguments.
+*Invariant*: at most one call, with short arguments, runs between two checks of the clock.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-SHORT = 1_000  # characters or bytes of one call's arguments together; measured: no function takes over 1 ms for them
+SHORT = 1_000  # total characters or bytes of a call's arguments; measured: no function takes over 1 ms at this size
 
 
 class TakesLong(Exception):
-    """The work does not fit the budget: it belongs into a helper process."""
+    """The work exceeds the time budget and must move to a helper process."""
 
 
 class Patience:
-    """A budget of time. Outside `lasting` it has no end. `clock` gives seconds that never fall."""
+    """Tracks a time budget, which is unlimited outside `lasting`. `clock` returns monotonic seconds."""
 
     __slots__ = ("_until", "clock")
 
@@ -40,7 +40,7 @@ class Patience:
             self.end()
 
     def begin(self, milliseconds: float) -> None:
-        """0: without an end."""
+        """Starts the budget. 0 means unlimited."""
         self._until = self.clock() + milliseconds / 1000 if milliseconds else 0.0
 
     def end(self) -> None:
@@ -54,7 +54,7 @@ class Patience:
         return self._until != 0.0 and self.clock() >= self._until
 
     def look(self, values: tuple[Any, ...]) -> None:
-        """To be called before a function that takes longer for longer `values`; TakesLong."""
+        """Raises TakesLong if the budget is spent or the arguments of the next call (`values`) are too long."""
         if self._until == 0.0:
             return
         size = 0
@@ -66,4 +66,4 @@ class Patience:
 
 
 HERE = Patience()
-"""For what a gateway works out itself: constant expressions, and the merging of rows."""
+"""The gateway uses this budget to evaluate constant expressions and to merge rows."""

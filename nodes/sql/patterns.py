@@ -1,9 +1,10 @@
-"""LIKE as PostgreSQL 15 means it, in a time that grows with the text and not with its square.
+"""Implements PostgreSQL 15's LIKE in time linear in the length of the text.
 
-A pattern is runs of characters with a `%` between each two. The first run stands at the text's beginning, the last one
-at its end, and each of those between is looked for behind the one before: its nearest place is as good as any other.
-*Invariants*: nothing is tried twice, but for a run with `_` between other characters. What that costs has a bound, and
-so has a pattern's length (54000), for the node does nothing else meanwhile.
+A pattern consists of *runs* separated by `%`. The first run must match the start of the text, and the last run its end.
+Each run in between takes its earliest match after the previous run, which is never worse than a later match.
+
+*Invariant*: only a run that contains `_` between other characters backtracks. That work and the pattern's length are
+limited (54000), because the process does nothing else meanwhile.
 """
 
 from __future__ import annotations
@@ -16,20 +17,20 @@ from nodes.errors import NotSupported, TooLarge
 from nodes.sql.semantics import SqlError
 
 MAX_PATTERN = 100_000  # characters
-_MOST_STEPS = 50_000_000  # characters compared in vain, in one text: measured 0.1 s
-_STEPS_OF_A_PIECE = 100  # what a piece costs whatever its length, in characters
-_KEPT_LENGTH = 1_000  # a longer pattern is split each time: 512 of them would fill the memory
+_MOST_STEPS = 50_000_000  # characters compared in failed matches, per text; measured: 0.1 s
+_STEPS_OF_A_PIECE = 100  # the fixed cost of comparing one piece, in characters
+_KEPT_LENGTH = 1_000  # longer patterns are not cached, because 512 of them would use too much memory
 
 
 class Run(NamedTuple):
-    """`pieces` are what stands between its `_`; the longest is looked for first: `anchor`, `before` it in the run."""
+    """`pieces` is the run split at `_`. A search starts with the longest piece, `anchor`, at the offset `before`."""
 
     pieces: list[str]
     length: int
     anchor: str
     before: int
 
-    def stands(self, text: str, at: int) -> bool:
+    def matches_at(self, text: str, at: int) -> bool:
         for piece in self.pieces:
             if not text.startswith(piece, at):
                 return False
@@ -37,13 +38,13 @@ class Run(NamedTuple):
         return True
 
     def find(self, text: str, at: int, end: int, steps: int) -> tuple[int, int]:
-        """Its first place from `at` on that ends at `end` or before, -1: there is none; `steps` with those it took."""
+        """Returns the position of the first match in `text[at:end]` or -1, and the updated count of `steps`."""
         if end - at < self.length:
             return -1, steps
         last = end - self.length + self.before + len(self.anchor)
         while True:
             at = text.find(self.anchor, at + self.before, last) - self.before
-            if at < 0 or self.stands(text, at):
+            if at < 0 or self.matches_at(text, at):
                 return at, steps
             steps += self.length + len(self.pieces) * _STEPS_OF_A_PIECE
             if steps > _MOST_STEPS:
@@ -52,7 +53,7 @@ class Run(NamedTuple):
 
 
 class Pattern(NamedTuple):
-    """`last` None: there is no `%`. `middle` are the runs between two of them, as texts where there is no `_`."""
+    """`last` is None if the pattern has no `%`. In `middle`, a run without `_` is a plain string."""
 
     first: Run
     middle: list[str | Run]
@@ -61,9 +62,9 @@ class Pattern(NamedTuple):
     def matches(self, text: str) -> bool:
         at = self.first.length
         if self.last is None:
-            return len(text) == at and self.first.stands(text, 0)
+            return len(text) == at and self.first.matches_at(text, 0)
         end = len(text) - self.last.length
-        if at > end or not self.first.stands(text, 0) or not self.last.stands(text, end):
+        if at > end or not self.first.matches_at(text, 0) or not self.last.matches_at(text, end):
             return False
         steps = 0
         for run in self.middle:
@@ -84,7 +85,7 @@ def _run(pieces: list[str]) -> Run:
 
 
 def _pieces(pattern: str, escape: str) -> list[list[str]]:
-    """For each run what stands between its `_`; 0A000 for an escape character at the end."""
+    """Splits the pattern at `%`, and each run at `_`. Raises 0A000 if it ends with the escape character."""
     if not escape or escape not in pattern:
         return [run.split("_") for run in pattern.split("%")]
     runs: list[list[list[str]]] = [[[]]]
@@ -114,7 +115,7 @@ _split_and_kept = lru_cache(maxsize=512)(split)
 
 
 def like(text: str | None, pattern: str | None, escape: str | None) -> int | None:
-    """LIKE with the escape character, "" for none: case matters."""
+    """Matches case-sensitively. An empty `escape` disables escaping."""
     if text is None or pattern is None or escape is None:
         return None
     if len(escape) > 1:

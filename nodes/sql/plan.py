@@ -1,11 +1,9 @@
-"""Plans: what a statement asks of which shard, worked out once per text and catalog version.
+"""Plans a statement once per text and catalog version (docs/architecture/8-sql.md).
 
-The statements that there are: CREATE TABLE, ALTER TABLE ADD COLUMN, DROP TABLE, INSERT of VALUES, UPDATE, DELETE,
-SELECT from one table or none. Each is answered as PostgreSQL 15 would answer it, or refused with 0A000 and a name for
-what is missing.
-*Invariants*: a plan holds no syntax tree; it names the version of the table it was made for.
+The planner supports CREATE TABLE, ALTER TABLE ADD COLUMN, DROP TABLE, INSERT with VALUES, UPDATE, DELETE, and SELECT
+from at most one table. A statement behaves as in PostgreSQL 15, or is refused with 0A000 and the missing feature.
 
-See docs/architecture/8-sql.md.
+*Invariants*: a plan holds no syntax tree, and it records the table version that it was made for.
 """
 
 from __future__ import annotations
@@ -35,12 +33,12 @@ __all__ = ["SYSTEM_TABLES", "Catalog", "Plan", "PlanCache", "is_well_formed", "p
 
 SYSTEM_TABLES = (SYSTEM_TABLE,)
 
-# Importing these made the whole language of expressions known.
+# Importing these modules registered the translators of all expressions.
 _LANGUAGE = (operators, casts, calls, aggregates)
 
 
 class Catalog(Protocol):
-    """The tables as of a version, which every DDL raises."""
+    """Looks up tables at one catalog version. Every schema change increments the version."""
 
     version: int
 
@@ -48,7 +46,7 @@ class Catalog(Protocol):
 
 
 class PastCatalog:
-    """The tables of a moment in the past: `dropped` are those that are gone since then."""
+    """Looks up tables as of a past time. `dropped` lists the tables that have been dropped since."""
 
     def __init__(self, now: Catalog, dropped: Sequence[TableDef]) -> None:
         self.version = now.version
@@ -60,7 +58,7 @@ class PastCatalog:
 
 
 def plan(statement_sql: str, catalog: Catalog, pushdown: bool = True) -> Plan:
-    """The plan of one statement; BadRequest and its subclasses. Costs the parsing: about a millisecond."""
+    """Plans one statement, which takes about a millisecond. Raises BadRequest or a subclass."""
     try:
         parsed = parse(statement_sql)
         precedence.check(parsed.tree)
@@ -70,7 +68,7 @@ def plan(statement_sql: str, catalog: Catalog, pushdown: bool = True) -> Plan:
 
 
 def is_well_formed(statement_sql: str) -> bool:
-    """Is what is wrong with it, if anything, for the catalog to say? Costs the parsing."""
+    """Parses the statement again and returns whether its syntax is valid, whatever the catalog holds."""
     try:
         precedence.check(parse(statement_sql).tree)
     except (StoreError, RecursionError):
@@ -121,11 +119,11 @@ def _written_table(node: exp.Expr, catalog: Catalog) -> tuple[TableDef, str]:
 def _select(parsed: Parsed, node: exp.Select, catalog: Catalog, pushdown: bool) -> Plan:
     source = node.args.get("from_")
     if source is None:
-        return plan_select(parsed, node, None, "", False, pushdown)
+        return plan_select(parsed, node, table=None, name="", system=False, pushdown=pushdown)
     only(source, "this")
     name, alias = table_name(source.this)
     if parsed.locking is not None:
-        _written_table(source.this, catalog)  # which refuses those that no user writes
+        _written_table(source.this, catalog)  # refuses system tables
     return plan_select(parsed, node, _find(name, catalog), alias, _system_table(name) is not None, pushdown)
 
 
@@ -192,17 +190,16 @@ def _ddl_name(node: exp.Expr) -> str:
 
 
 def _is_physical(name: str) -> bool:
-    """Is it, or does it begin, as engines call their tables: t12_3?"""
+    """Returns whether the name begins like the engine's own table names, such as t12_3."""
     head, underscore, _ = name.partition("_")
     return bool(underscore) and head[:1] in "tT" and head[1:].isdigit()
 
 
 class PlanCache:
-    """Plans by text and catalog version; the least recently used go first. Errors are not kept."""
+    """Caches plans by text and catalog version, and evicts the least recently used. Errors are not cached."""
 
     def __init__(self, size: int = 2_000, characters: int = 400_000) -> None:
-        """At most `size` plans, of texts that have so many `characters` together: what a plan takes grows with its text
-        (measured: 40 to 100 bytes for each character)."""
+        """Limits the number of plans and the total length of their texts (measured: 40 to 100 bytes per character)."""
         self._size = size
         self._characters = characters
         self._plans: OrderedDict[tuple[str, int], tuple[Plan, str]] = OrderedDict()

@@ -1,7 +1,7 @@
-"""The names that PostgreSQL 15 can call: its functions, and its types (`text(5)` is a cast).
+"""Lists the names that PostgreSQL 15 can call: its functions and its types (`text(5)` is a cast).
 
-What a client calls by one of these and this store has not is refused as missing here (0A000); any other name is told
-to be unknown (42883). A test compares the list with PostgreSQL's catalog.
+A call that this store lacks is unsupported (0A000) if its name is listed here, and undefined (42883) otherwise. A test
+compares the list with PostgreSQL's catalog.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Does a tree group its operators as PostgreSQL would have grouped the same text?
+"""Checks that sqlglot grouped the operators of a statement as PostgreSQL would.
 
-sqlglot has a grammar of its own. A tree in which every operand binds at least as tightly as its place demands is the
-one that PostgreSQL's grammar gives (operator precedence leaves no other); any other is refused.
-*Invariants*: nothing is regrouped here. Comparisons, LIKE and BETWEEN do not chain (42601); IS and IN, which end in no
-operand, may stand before another test.
+Only one tree has every operand binding at least as tightly as its position requires, and that tree is PostgreSQL's. Any
+other tree is refused, never regrouped. Comparisons, LIKE and BETWEEN do not chain (42601). IS and IN do not end in an
+operand, so another test may follow them.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ _UNCHAINED = {IS, COMPARE, RANGE}
 
 
 def level(node: exp.Expr) -> int:
-    """How tightly the outermost operator binds."""
+    """Returns the precedence of the outermost operator."""
     return _LEVELS.get(type(node), ATOM)
 
 
 def check(tree: exp.Expr) -> None:
-    """42601 for a chain that PostgreSQL refuses, 0A000 for a grouping that is not its own."""
+    """Raises 42601 for a chain that PostgreSQL rejects, and 0A000 for a grouping that differs from PostgreSQL's."""
     for node in tree.walk():
         own = _LEVELS.get(type(node))
         if own is None or isinstance(node.parent, exp.Update):
@@ -61,7 +60,7 @@ def _check_right(operand: exp.Expr, own: int) -> None:
 
 
 def _is_grouped_by_sqlglot(operand: exp.Expr) -> bool:
-    """`a NOT LIKE b IN (c)`: sqlglot puts parentheses of its own, PostgreSQL refuses."""
+    """Detects `a NOT LIKE b IN (c)`, which PostgreSQL rejects and sqlglot silently parenthesizes."""
     inner = operand.this if isinstance(operand, exp.Paren) else None
     inner = inner.this if isinstance(inner, exp.Not) else inner
     return isinstance(inner, exp.Between | exp.Like | exp.Escape | exp.In)

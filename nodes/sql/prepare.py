@@ -1,4 +1,4 @@
-"""From the statements of a request to what its shards run: each is planned, and bound to its parameters."""
+"""Plans the statements of a request and binds them to their parameters."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from nodes.sql.patience import TakesLong
 from nodes.sql.plan import Catalog, Plan, PlanCache, is_well_formed
 
 KEPT = "txstore_"
-"""Tables whose names begin so are defined and changed by programs that hold the cluster secret alone: what they keep
-there must be true. Everybody may read them."""
+"""Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
+contents. Everybody may read them."""
 
 
 def prepare(statements: Sequence[Statement], plans: PlanCache, catalog: Catalog, shards: int, now_us: int) -> Prepared:
-    """`now_us` is the time of the transaction. Never raises for what a client sent, but TakesLong."""
+    """`now_us` is the transaction's time. Errors are returned in the result; only TakesLong is raised."""
     bounds: list[Bound] = []
     for number, statement in enumerate(statements):
         try:
@@ -30,7 +30,7 @@ def prepare(statements: Sequence[Statement], plans: PlanCache, catalog: Catalog,
             return Prepared([], error.info, is_well_formed(statement.sql))
         except TakesLong:
             raise
-        except Exception as error:  # Whatever a text or its values do to the planner is no reason to end.
+        except Exception as error:  # a statement that triggers a planner bug must not crash the node
             return Prepared([], fault(error).info)
         bounds.append(bound)
     return Prepared(bounds)
@@ -48,14 +48,14 @@ def _bind(number: int, statement: Statement, plans: PlanCache, catalog: Catalog,
 
 
 def _changed(plan: Plan) -> str:
-    """The table that it defines, writes or locks; "" for none."""
+    """Returns the table that the plan defines, writes or locks, or ""."""
     if isinstance(plan, DdlPlan):
         return plan.name
     return "" if plan.reads_only or plan.table is None else plan.table.name
 
 
 def permitted(prepared: Prepared, user: int) -> Prepared:
-    """For a user of the web server, whose number it has; 0 is a program that holds the cluster secret."""
+    """Refuses changes to reserved tables by a web server's `user`. User 0 is a program with the cluster secret."""
     kept = next((bound.kept for bound in prepared.bounds if bound.kept), "") if user else ""
     if not kept:
         return prepared

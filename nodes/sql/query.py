@@ -1,7 +1,7 @@
-"""One SELECT while it is planned: what its clauses mean, typed in the order in which PostgreSQL looks at them.
+"""Analyzes the clauses of one SELECT, and infers their types in the same order as PostgreSQL.
 
-*Invariants*: what is grouped is typed twice, first as it stands and then over the groups (`grouped`); only the second
-time is it known which columns stand outside of groups and aggregates (42803).
+*Invariant*: a grouped query is typed twice, as written and then over its groups (`grouped`). Only the second pass finds
+columns that are neither grouped nor aggregated (42803).
 *Left out*: joins, subqueries, grouping sets, set operations, windows.
 """
 
@@ -27,13 +27,13 @@ _AMBIGUOUS = -2
 
 
 class Bounds(NamedTuple):
-    """LIMIT and OFFSET as pool positions, -1: none."""
+    """Holds the pool positions of LIMIT and OFFSET, or -1 for an absent clause."""
 
     limit: int
     offset: int
 
     def values(self, pool: list[Value]) -> tuple[int, int]:
-        """(limit or -1, offset); 2201W and 2201X for negative ones."""
+        """Returns (limit or -1, offset). Raises 2201W or 2201X for a negative value."""
         limit = pool[self.limit] if self.limit >= 0 else None
         offset = pool[self.offset] if self.offset >= 0 else None
         if offset is not None and offset < 0:
@@ -44,7 +44,7 @@ class Bounds(NamedTuple):
 
 
 class Sort(NamedTuple):
-    """An ORDER BY item: its place in the result list or -1, the expression, `DESC NULLS FIRST` …, the tree."""
+    """Describes an ORDER BY item. `place` is its result column or -1, and `way` is SQL like `DESC NULLS FIRST`."""
 
     place: int
     item: Typed
@@ -53,8 +53,8 @@ class Sort(NamedTuple):
 
 
 class Grouped(NamedTuple):
-    """What a grouped query asks of partial groups: `outputs`, `having` and `order` over the columns k0.. (keys), d0..
-    (what DISTINCT aggregates look at) and c0.. (`partials`). `order` holds a Typed or a place in the result list."""
+    """Describes a query over partial groups, whose columns are k0.. (keys), d0.. (arguments of DISTINCT aggregates) and
+    c0.. (`partials`). Each item of `order` is (result column or -1, expression, direction)."""
 
     outputs: list[Typed]
     having: str
@@ -65,8 +65,7 @@ class Grouped(NamedTuple):
 
 
 class Query:
-    """`keys` are the expressions of GROUP BY whose values differ between rows; `condition` and `having` are texts with
-    their word in front, "" for none."""
+    """`keys` are the non-constant GROUP BY expressions. `condition` and `having` are whole SQL clauses, or ""."""
 
     def __init__(self, parsed: Parsed, node: exp.Select, table: TableDef | None, name: str) -> None:
         known = ("expressions", "from_", "where", "group", "having", "order", "limit", "offset", "distinct", "kind")
@@ -83,7 +82,7 @@ class Query:
         self._type()
 
     def _type(self) -> None:
-        """In PostgreSQL's order: result list, WHERE, HAVING, ORDER BY, GROUP BY, OFFSET, LIMIT."""
+        """Types the clauses in PostgreSQL's order: result list, WHERE, HAVING, ORDER BY, GROUP BY, OFFSET, LIMIT."""
         scope = self.scope
         scope.aggregates = []
         self.found = outputs(scope, self.node.expressions, "SELECT")
@@ -106,7 +105,7 @@ class Query:
         self.locking = self._locking(scope)
 
     def _locking(self, scope: Scope) -> Locking | None:
-        """FOR UPDATE or FOR SHARE, of rows that can be told apart; 0A000, and 42P01 for a table that is not here."""
+        """Checks the locking clause. Raises 0A000 if the query combines rows, and 42P01 for a table not in FROM."""
         found = self.parsed.locking
         if found is None:
             return None
@@ -167,7 +166,7 @@ class Query:
         return [self._group_key(node) for node in group.expressions]
 
     def _group_key(self, node: exp.Expr) -> tuple[exp.Expr, Typed]:
-        """A name is first a column of the table, then one of the result."""
+        """Resolves a name as a column of the table first, and as a result column second."""
         self.scope.clause = "GROUP BY"
         place = self._numbered(node, "GROUP BY")
         bare = _bare(node)
@@ -176,7 +175,7 @@ class Query:
         if place < 0:
             item = translate(self.scope, node)
             while isinstance(node, exp.Cast | exp.Paren) and translate(self.scope, node.this).type == item.type:
-                node = node.this  # a cast to its own type is none
+                node = node.this  # a cast to the same type changes nothing
             return node, self.scope.coerce(item, TEXT) if item.type == UNKNOWN else item
         output = self.found[place]
         if output.aggregated:
@@ -185,7 +184,7 @@ class Query:
         return (node if output.node is None else output.node), item
 
     def _settled(self, place: int) -> Typed:
-        """A result column that another clause names: its type is then known."""
+        """Returns a result column that another clause refers to. If it is still untyped, it becomes TEXT."""
         item = self.found[place].item
         if item.type == UNKNOWN:
             item = self.scope.coerce(item, TEXT)
@@ -193,7 +192,7 @@ class Query:
         return item
 
     def _numbered(self, node: exp.Expr, clause: str) -> int:
-        """The result column that an item names by number, -1: it is none; 42P10, and 42601 for other constants."""
+        """Returns the result column that a number refers to, or -1. Raises 42P10, or 42601 for other constants."""
         number = integer_literal(node)
         if number is not None:
             if not INT_MIN <= number <= INT_MAX:
@@ -208,7 +207,7 @@ class Query:
         return -1
 
     def _named(self, node: exp.Expr, clause: str) -> int:
-        """The result column that an item names, -1: it names none; 42702 for several that differ."""
+        """Returns the result column that a name refers to, or -1. Raises 42702 if the name is ambiguous."""
         bare = _bare(node)
         if bare is None:
             return -1
@@ -219,7 +218,7 @@ class Query:
         return place
 
     def _bound(self, clause: str) -> int:
-        """LIMIT or OFFSET: a BIGINT literal or parameter."""
+        """Returns the pool position of LIMIT or OFFSET, or -1. The value must be a BIGINT literal or parameter."""
         node = self.node.args.get(clause)
         if node is None:
             return -1
@@ -245,7 +244,7 @@ class Query:
     # -- over partial groups
 
     def grouped(self) -> Grouped:
-        """The same query over partial groups; 42803 for a column outside of groups and aggregates."""
+        """Rewrites the query over partial groups. Raises 42803 for a column that is not grouped or aggregated."""
         scope = Scope(self.table, self.scope.name, self.parameters)
         scope.aggregates, scope.merged, scope.forms = [], True, self.scope.forms
         scope.keys = self._carried()
@@ -259,7 +258,7 @@ class Query:
         return Grouped(items, having, order, scope.distinct, scope.partials, scope.aggregates)
 
     def _carried(self) -> list[GroupKey]:
-        """The keys with columns in them, and what carries them."""
+        """Pairs each key that refers to a column with its column in the partial groups."""
         found: list[GroupKey] = []
         columns = (f"k{i}" for i in range(len(self.keys)))
         for node, item in self.all_keys:
@@ -270,20 +269,20 @@ class Query:
         return found
 
     def _names_rows(self) -> bool:
-        """Is the primary key grouped by? Then every column has one value in a group. To PostgreSQL `coalesce(id)` is no
-        column, though its value is one's; a number stands for a column of `*`."""
+        """Returns whether GROUP BY covers the primary key, so that every column has one value per group. As in
+        PostgreSQL, `coalesce(id)` does not count as a column. A number here refers to a column of `*`."""
         columns = {key.column for node, key in self.all_keys if isinstance(node.unnest(), exp.Column | exp.Literal)}
         return self.table is not None and columns.issuperset(self.table.primary_key)
 
     @property
     def groups_are_local(self) -> bool:
-        """Is the shard key grouped by? Then no group is on two shards."""
+        """Returns whether GROUP BY covers the shard key, so that no group spans two shards."""
         columns = {key.column for key in self.keys}
         return self.table is not None and columns.issuperset(self.table.shard_by)
 
 
 def _places(found: list[Output]) -> dict[str, int]:
-    """Where the first result column of each name stands, or _AMBIGUOUS when others of this name differ from it."""
+    """Maps each name to its first result column, or to _AMBIGUOUS if different columns share the name."""
     places: dict[str, int] = {}
     for place, output in enumerate(found):
         first = places.setdefault(output.name, place)
@@ -293,7 +292,7 @@ def _places(found: list[Output]) -> dict[str, int]:
 
 
 def _bare(node: exp.Expr) -> exp.Expr | None:
-    """The name of an item that is one, without a table's in front."""
+    """Returns the identifier of an unqualified column reference, or None for any other node."""
     while isinstance(node, exp.Paren):
         node = node.this
     if isinstance(node, exp.Column) and node.args.get("table") is None and not isinstance(node.this, exp.Star):

@@ -1,5 +1,5 @@
-"""What is said of syntax that PostgreSQL has and this store has not: its name in SQL and, where there is one, a way
-around it. sqlglot's own names are told only of what nobody has asked for yet."""
+"""Builds the errors for PostgreSQL syntax that this store lacks. Each names the feature, with a workaround if one
+exists. A feature that is not listed here is reported under sqlglot's name for it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _NAMES: dict[type[exp.Expr], str] = {
     exp.Subquery: "a subquery",
     exp.Exists: "EXISTS and a subquery",
     exp.Window: "OVER: window functions",
-    exp.Interval: "INTERVAL: work times out in the client, and pass them as parameters",
+    exp.Interval: "INTERVAL: compute times in the client, and pass them as parameters",
     exp.Tuple: "a row as a value",
     exp.ILike: "ILIKE: write lower(…) LIKE …",
     exp.UniqueColumnConstraint: "UNIQUE: only the primary key is unique",
@@ -50,14 +50,14 @@ _TYPES: dict[exp.DType, str] = {
 
 
 def refused_type(node: exp.DataType) -> NotSupported:
-    """Of a type that is not one of those that there are, or has more to it than its name."""
+    """Returns the error for an unsupported type, or for a type with modifiers."""
     name = str(node.args.get("kind") or (node.this.value if isinstance(node.this, exp.DType) else node.this))
     instead = _TYPES.get(node.this)
     return NotSupported(f"the type {name:.60}" + (f": {instead}" if instead else ""))
 
 
 def refusal(node: exp.Expr, argument: str = "") -> NotSupported:
-    """Of a node that is unknown here; or of one that is known, but not with this argument."""
+    """Returns the error for an unsupported node, or for an unsupported `argument` of a node."""
     kind = type(node)
     if argument:
         known = _ARGUMENTS.get((kind, argument))

@@ -1,10 +1,9 @@
-"""Tables as every floor sees them: what `s0` keeps as catalog rows, what engines create, what plans are made for.
+"""Defines tables, schema changes and fragments, which the catalog on `s0`, the engines and the planner share.
 
-Every DDL has a version, one above the last: the catalog's. It gives it to the table that it makes or changes; a table
-keeps the version that made it as its id, so no id comes twice. A table's *shape* names its physical layout and would
-rise with a DDL that rewrites its rows; columns that are added do not, so that plans of the older version still read
-older snapshots. Physical names hold table id and shape. Primary key columns are NOT NULL; `shard_by` is part of the
-primary key.
+Every DDL statement increments the catalog version and stamps it on the table that it creates or alters. A table's id is
+the version that created it, so ids are never reused. Its *shape* numbers its physical layout, and would increase only
+if its rows were rewritten. Adding a column keeps the shape, so older plans can still read older snapshots. Physical
+names consist of id and shape. Primary key columns are NOT NULL, and `shard_by` is a subset of them.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ CATALOG_TABLE = 1  # the id of the system table on s0 that lists all others
 
 
 class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
-    """`default` is a constant in the engine's form, used when `has_default`. `default_is_now`: new rows take the time
-    of their transaction instead; `default` is then what rows have that are older than the column."""
+    """`default` is a constant in the engine's form, and applies if `has_default`. With `default_is_now`, new rows get
+    their transaction's time, and `default` applies only to rows that are older than the column."""
 
     name: str
     type: str
@@ -33,7 +32,7 @@ class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
 
 
 class CheckDef(msgspec.Struct, array_like=True, frozen=True):
-    """A CHECK constraint: its name as PostgreSQL would give it and its expression in the engine's dialect."""
+    """Holds a CHECK constraint's name, as PostgreSQL would choose it, and its expression in the engine's dialect."""
 
     name: str
     expression: str
@@ -53,13 +52,11 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def physical(self) -> str:
-        """The current-version table in every engine; its history is `physical + "__history"`."""
+        """Returns the engine's name for the table of current rows. Old versions are in `physical + "__history"`."""
         return f"t{self.id}_{self.shape}"
 
 
 class CreateTable(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """A DDL: the table begins."""
-
     table: TableDef
 
     @property
@@ -68,7 +65,7 @@ class CreateTable(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class AddColumns(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """A DDL: the table's new definition, with `added` columns more at the end of its list than it had."""
+    """`table` is the new definition, whose last `added` columns are new."""
 
     table: TableDef
     added: int
@@ -79,8 +76,6 @@ class AddColumns(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class DropTable(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """A DDL: the table with this id ends."""
-
     table_id: int
     version: int
 
@@ -89,7 +84,7 @@ Ddl = CreateTable | AddColumns | DropTable
 
 
 class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A lock that a statement needs: `key` b"" is the whole table on that shard, else `keys.encode` of a full key."""
+    """`key` is an encoded key or key prefix (`keys.encode`), or b"" for the whole table on that shard."""
 
     table: int
     key: bytes
@@ -100,10 +95,11 @@ WAIT, NOWAIT, SKIP_LOCKED = range(3)
 
 
 class RowLocks(msgspec.Struct, array_like=True, frozen=True):
-    """What SELECT … FOR UPDATE (`mode` X) or FOR SHARE (S) asks of a shard beside its `locks`: that mode on each row
-    that it gives, whose key are the last `keys` values of it, taken off again; `keys` 0: those of the plan are all.
-    `wait`: for all of them; NOWAIT: 55P03 unless all are free at once; SKIP_LOCKED: rows that are not are left out, at
-    most `limit` of the others are given (-1: all), and `locks` are taken only if they are free, else there are no rows.
+    """Asks a shard to lock each row that SELECT … FOR UPDATE (`mode` X) or FOR SHARE (S) returns.
+
+    The last `keys` values of a row are its key, and the shard strips them. If `keys` is 0, the plan's locks suffice.
+    NOWAIT raises 55P03 unless all locks are free. SKIP_LOCKED omits locked rows and returns at most `limit` others (-1
+    means all); it returns no rows if the fragment's own `locks` are not free.
     """
 
     mode: str
@@ -113,38 +109,28 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Fragment(msgspec.Struct, array_like=True):
-    """What one statement asks of one shard, bound to its parameters.
-
-    `sql` is in the engine's dialect, over the physical tables; parameters `?1`..`?n` are `params`. A fragment that
-    only reads has `snapshot_sql` too: the same at a timestamp bound as `?{n+1}`, n = len(params), if it reads a table.
-    `tables` are (table id, version) it was planned with. `locks` come from the plan (what the statement looks for, IX
-    or IS above included). `ddl` is what a DDL statement does to the shard's tables; `catalog` is the catalog's version
-    that it was planned with, which `s0` compares (-1: no matter). `expect_rows` -1: not stated, or to be checked over
-    all shards by the gateway. `point`: it reads or writes by full key only. `condition`: where the text of its WHERE
-    begins and ends in `sql`; (0, 0): it looks at all rows, or inserts. With `rows` it is a SELECT that locks them; that
-    of a SKIP_LOCKED with a `limit` has LIMIT and OFFSET as its last two parameters.
-    """
+    """A fragment is the part of a bound statement that one shard runs."""
 
     statement: int
-    sql: str
+    sql: str  # in the engine's dialect, over the physical tables; `?1`..`?n` are `params`
     params: list[Any]
-    tables: list[tuple[int, int]]
-    locks: list[Lock]
+    tables: list[tuple[int, int]]  # the (table id, version) pairs that it was planned with
+    locks: list[Lock]  # these cover the keys that it searches, and include the intention locks above them
     writes: bool
-    snapshot_sql: str = ""
+    snapshot_sql: str = ""  # a read's SQL as of the timestamp in `?{n+1}`; without a table it takes no timestamp
     ddl: Ddl | None = None
-    catalog: int = -1
-    expect_rows: int = -1
-    point: bool = False
-    rows: RowLocks | None = None
-    condition: tuple[int, int] = (0, 0)
+    catalog: int = -1  # the catalog version that it was planned with, which `s0` compares; -1 skips the check
+    expect_rows: int = -1  # -1 if no count is expected, or if the gateway checks it over all shards
+    point: bool = False  # it reads or writes by full key only
+    rows: RowLocks | None = None  # with SKIP_LOCKED and a `limit`, the last two parameters are LIMIT and OFFSET
+    condition: tuple[int, int] = (0, 0)  # the start and end of the WHERE clause in `sql`, if it has one
 
 
 class Image(msgspec.Struct, array_like=True, gc=False):
-    """A row image (docs/architecture/4-engine.md): it names the version that it replaces.
+    """A row image describes one changed row and names the version that it replaces (docs/architecture/4-engine.md).
 
-    `old_key` None: there must be no version under the new row's key (insert); else the key values and `old_ts` of
-    exactly the version replaced. `row` None: a delete; else all column values in order. Key changes have both keys.
+    `old_key` and `old_ts` identify that version. For an insert, `old_key` is None and the new key must be free. `row`
+    has all column values in order, or is None for a delete. If the key changes, `row` has the new key.
     """
 
     table: int
@@ -154,7 +140,7 @@ class Image(msgspec.Struct, array_like=True, gc=False):
 
 
 class ShardRows(msgspec.Struct, array_like=True):
-    """What one fragment gave on one shard: rows (RETURNING or SELECT), number of rows changed or returned."""
+    """Holds a fragment's rows (from SELECT or RETURNING), and the number of rows that it changed or returned."""
 
     rows: list[list[Any]]
     row_count: int

@@ -1,9 +1,9 @@
-"""Plans of SELECT over one table, on one shard or all.
+"""Plans SELECT over one table, on one shard or several (docs/architecture/8-sql.md).
 
-A query has three forms: *whole* (over all the rows it concerns, in one database), and for several shards *partial* (on
-each shard) with *merged* (over the partial rows, at the gateway). Groups that lie on one shard each are worked out
-there; others come as partial groups and are grouped again. Without pushdown the partial form fetches the table and the
-merged form is the whole query.
+A query has three forms. *Whole* runs when one database has all its rows. Otherwise each shard runs *partial*, and the
+gateway runs *merged* over their rows. Groups that cannot span shards are computed on the shards; other groups come as
+partial groups and are grouped again. Without pushdown, partial fetches the table and merged is the whole query.
+
 *Invariants*: all forms give the same rows. Hidden columns carry sort keys and never leave the merge.
 """
 
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from sqlglot import exp
 
 from nodes.requests import Column, Params, Value
-from nodes.sql.binding import Arguments, OneShard, Route, Targets, given, last_parameter, route, without_quoted
+from nodes.sql.binding import Arguments, OneShard, Route, Targets, decoded, last_parameter, route, without_quoted
 from nodes.sql.bound import Bound, Merge
 from nodes.sql.locking import Locking
 from nodes.sql.parse import Parsed
@@ -29,7 +29,7 @@ _MAX = (1 << 63) - 1
 
 
 class Form(NamedTuple):
-    """A query's text around its table."""
+    """Holds a query's SQL before and after its FROM clause."""
 
     head: str
     tail: str
@@ -39,8 +39,7 @@ class Form(NamedTuple):
 
 
 class Texts(NamedTuple):
-    """A query over the current rows, with the place of its WHERE, and over those as of the timestamp that follows its
-    parameters."""
+    """Holds a query's SQL for current rows and for a snapshot, and the position of its WHERE (see `Fragment`)."""
 
     current: str
     snapshot: str
@@ -48,7 +47,7 @@ class Texts(NamedTuple):
 
 
 class SelectPlan:
-    """`bounds` None: the texts have no LIMIT. Else two parameters stand behind the statement's own."""
+    """Unless `bounds` is None, LIMIT and OFFSET are two more parameters after the statement's own."""
 
     kind = "select"
 
@@ -65,10 +64,10 @@ class SelectPlan:
         self.merged = ""
         self.names: tuple[str, ...] = ()
         self.tables = [] if table is None else [(table.id, table.version)]
-        self.give = given(columns)
-        self.simple_merge = Merge(self.give)
+        self.decode = decoded(columns)
+        self.simple_merge = Merge(self.decode)
         self.locking: Locking | None = None
-        self.keys = 0  # values of its key at the end of each row that is to be locked
+        self.keys = 0  # how many key columns are appended to each row, so that the shard can lock it
 
     def bind(self, statement_number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0) -> Bound:
         values = self.arguments.values(params, now)
@@ -83,7 +82,7 @@ class SelectPlan:
         else:
             texts = self.partial
             if self.merged:
-                merge = Merge(self.give, self.merged, self.names, shard_values[: self.merged_values])
+                merge = Merge(self.decode, self.merged, self.names, shard_values[: self.merged_values])
             if self.bounds is not None:
                 shard_values = [*values, limit if limit < 0 else min(limit + offset, _MAX), 0]
             shard_values = shard_values[: self.partial_values]
@@ -98,8 +97,8 @@ class SelectPlan:
                 shard_values,
                 self.tables,
                 locks,
-                False,
-                texts.snapshot,
+                writes=False,
+                snapshot_sql=texts.snapshot,
                 point=point,
                 condition=texts.condition,
             )
@@ -110,7 +109,7 @@ class SelectPlan:
     def _locking_fragments(
         self, statement_number: int, texts: Texts, values: list[Value], targets: Targets, locking: Locking
     ) -> dict[int, Fragment]:
-        """None can be read as of a time. With SKIP LOCKED the shard looks for itself which rows are free."""
+        """Returns fragments without a snapshot form. With SKIP LOCKED, the shard itself finds the free rows."""
         is_skipping = locking.wait == SKIP_LOCKED
         limit = values[-2] if is_skipping and self.bounds is not None else -1
         rows = RowLocks(locking.mode, locking.wait, self.keys, limit)
@@ -123,7 +122,7 @@ class SelectPlan:
                 values,
                 self.tables,
                 locks,
-                False,
+                writes=False,
                 point=self.route.point,
                 rows=rows,
                 condition=texts.condition,
@@ -133,7 +132,7 @@ class SelectPlan:
 
 
 def snapshot_source(table: TableDef, ts_parameter: int) -> str:
-    """The table as of the timestamp in parameter `?ts_parameter`."""
+    """Returns a subquery for the table as of the timestamp in parameter `?ts_parameter`."""
     columns, ts = user_columns(table), f"?{ts_parameter}"
     current = f"SELECT {columns} FROM {table.physical} WHERE _ts <= {ts}"
     history = f"SELECT {columns} FROM {table.physical}__history WHERE _ts <= {ts} AND _end > {ts}"
@@ -141,7 +140,7 @@ def snapshot_source(table: TableDef, ts_parameter: int) -> str:
 
 
 class _Forms:
-    """The texts of a query."""
+    """Generates the SQL of a query's forms."""
 
     def __init__(self, query: Query) -> None:
         self.query = query
@@ -149,10 +148,10 @@ class _Forms:
         self.limits = f" LIMIT ?{count + 1} OFFSET ?{count + 2}" if query.bounds is not None else ""
         self.select = "SELECT DISTINCT " if query.is_distinct else "SELECT "
         self.grouped = query.grouped() if query.aggregated else None
-        self.keys = ""  # of the rows, behind everything else that a shard gives
+        self.keys = ""  # the key columns that a locking SELECT appends to its result list
 
     def _texts(self, items: list[Typed]) -> list[str]:
-        """DISTINCT compares what is listed."""
+        """Adds collations under DISTINCT, which compares the listed values."""
         return [collated(item) if self.query.is_distinct else item.sql for item in items]
 
     def _listed(self, items: list[Typed], aggregates: list[Typed]) -> str:
@@ -165,7 +164,7 @@ class _Forms:
         return f" GROUP BY {', '.join(keys) or 'NULL'}" if self.query.is_grouped else ""
 
     def _over_rows(self) -> str:
-        """WHERE, GROUP BY and HAVING as they stand."""
+        """Returns WHERE, GROUP BY and HAVING as they apply to the table's rows."""
         query = self.query
         return query.condition + self._group([collated(key) for key in query.keys]) + query.having
 
@@ -176,7 +175,7 @@ class _Forms:
         return Form(self.select + listed + self.keys, self._over_rows() + by + self.limits)
 
     def partial(self) -> tuple[Form, str, list[str]]:
-        """(partial form, merged text or "" when rows are just joined, names of the partial columns)."""
+        """Returns the partial form, the merged SQL ("" to concatenate), and the names of the partial columns."""
         if self.grouped is not None and not self.query.groups_are_local:
             return self._partial_groups()
         query = self.query
@@ -196,7 +195,7 @@ class _Forms:
 
     def _partial_groups(self) -> tuple[Form, str, list[str]]:
         query, grouped = self.query, self.grouped
-        assert grouped is not None, "a query with groups"
+        assert grouped is not None, "the query has groups"
         keys = [key.sql for key in query.keys]
         partials = grouped.partials or ["count(*)"]
         names = [f"{kind}{i}" for kind, some in zip("kdc", (keys, grouped.distinct, partials), strict=True)
@@ -211,18 +210,18 @@ class _Forms:
 
 
 def _collated(keys: list[Typed], names: list[str]) -> list[str]:
-    """The first of these names, which stand for keys of groups, as they are grouped by."""
+    """Returns the leading `names`, one per group key, each with the collation that its key needs."""
     return [collated(Typed(key.type, name)) for key, name in zip(keys, names, strict=False)]
 
 
 def _by(order: list[tuple[int, Typed, str]]) -> str:
-    """ORDER BY result columns by number, others by their texts."""
+    """Returns ORDER BY. It refers to result columns by number, and to other expressions by their SQL."""
     items = [(collated(item if place < 0 else Typed(item.type, str(place + 1))), way) for place, item, way in order]
     return " ORDER BY " + ", ".join(text + way for text, way in items) if items else ""
 
 
 def _one_group(texts: list[str], aggregates: list[Typed]) -> list[str]:
-    """A result list, which gives one row even if folding left none of the query's aggregates in it."""
+    """Makes sure that the result list gives one row, even if constant folding removed all its aggregates."""
     listed = without_quoted(", ".join(texts))
     if any(without_quoted(item.sql) in listed for item in aggregates):
         return texts
@@ -232,7 +231,7 @@ def _one_group(texts: list[str], aggregates: list[Typed]) -> list[str]:
 def plan_select(
     parsed: Parsed, node: exp.Select, table: TableDef | None, name: str, system: bool, pushdown: bool
 ) -> SelectPlan:
-    """`system`: the table lies on `s0` alone. `pushdown` False fetches whole tables and works at the gateway."""
+    """A `system` table exists only on `s0`. Without `pushdown`, the gateway fetches the table and runs the query."""
     query = Query(parsed, node, table, name)
     forms = _Forms(query)
     way = _route(query, system)
@@ -240,7 +239,7 @@ def plan_select(
     plan.constants, plan.bounds = query.pool.constants, query.bounds
     if query.locking is not None and table is not None:
         plan.locking, plan.reads_only = query.locking, False
-        # A full key is locked by the plan; what else an UPDATE might write is locked when it is found.
+        # The plan locks a full key in advance. The shard locks other rows as it finds them.
         if query.locking.wait == SKIP_LOCKED or (query.locking.mode == "X" and not way.point):
             plan.keys = len(table.primary_key)
             forms.keys = "".join(f", {quote(table.columns[i].name)}" for i in table.primary_key)

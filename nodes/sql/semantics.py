@@ -1,10 +1,9 @@
-"""What PostgreSQL 15 means where SQLite by itself means something else: pure functions, NULL in gives NULL out.
+"""Implements PostgreSQL 15's behaviour where SQLite's differs. The functions are pure, and a NULL argument gives NULL.
 
-The translator (`nodes.sql.expressions`) writes calls of them into the SQL it emits; every connection that runs such SQL
-has them registered (`nodes.sql.functions`). They raise `SqlError` with PostgreSQL's sqlstate.
-*Invariants*: no function returns what PostgreSQL would not.
-The types that SQLite lacks have modules of their own: `doubles`, `numerics`, `moments`, `binaries`; so has LIKE:
-`patterns`.
+`nodes.sql.expressions` emits calls of them, and `nodes.sql.functions` registers them with each connection. They raise
+`SqlError` with PostgreSQL's sqlstate. `doubles`, `numerics`, `moments`, `binaries` and `patterns` (LIKE) have more.
+
+*Invariant*: no function returns a value that PostgreSQL would not return.
 *Left out*: locales (text is in the C locale).
 """
 
@@ -19,33 +18,33 @@ from nodes.errors import BadRequest
 INT_MIN, INT_MAX = -(1 << 31), (1 << 31) - 1
 BIGINT_MIN, BIGINT_MAX = -(1 << 63), (1 << 63) - 1
 SPACES = " \t\n\v\f\r"
-_MANY_DIGITS = 20  # which no BIGINT has
+_MANY_DIGITS = 20  # no BIGINT has this many
 _INTEGER = re.compile(r"[+-]?[0-9]+")
 
 
 class SqlError(BadRequest):
-    """A statement's own fault, found while it runs: division by zero, a value out of range, …"""
+    """A statement failed while it ran, for example with a division by zero or a value out of range."""
 
     def __init__(self, sqlstate: str, message: str) -> None:
         super().__init__(message, sqlstate=sqlstate)
 
 
 def int4(value: Any) -> Any:
-    """A 64-bit result that must fit INT."""
+    """Checks that a 64-bit result fits INT."""
     if value is None or INT_MIN <= value <= INT_MAX:
         return value
     raise SqlError("22003", "integer out of range")
 
 
 def int8(value: Any) -> Any:
-    """SQLite turns what overflows 64 bits into a float, whose size no longer tells: any float is out of range."""
+    """Checks for BIGINT overflow. SQLite turns an overflowing integer into a float, so any float is out of range."""
     if type(value) is float:
         raise SqlError("22003", "bigint out of range")
     return value
 
 
 def divide(left: int | None, right: int | None) -> int | None:
-    """Truncates toward zero; only the smallest BIGINT by -1 leaves the range, and `int4` checks INT."""
+    """Truncates toward zero. Only BIGINT_MIN / -1 can overflow here; `int4` checks INT results."""
     if left is None or right is None:
         return None
     if right == 0:
@@ -74,7 +73,7 @@ def absolute(value: int | None) -> int | None:
 
 
 def text_to_integer(text: str | None, low: int, high: int, name: str) -> int | None:
-    """PostgreSQL's input function of an integer type."""
+    """Parses an integer as PostgreSQL does. Raises 22P02 or 22003."""
     if text is None:
         return None
     digits = text.strip(SPACES)
@@ -97,7 +96,7 @@ def text_to_int8(text: str | None) -> int | None:
 
 
 def text_to_boolean(text: str | None) -> int | None:
-    """Unique prefixes of true, false, yes, no, on, off; 1 and 0."""
+    """Accepts 1, 0, and unique prefixes of true, false, yes, no, on and off."""
     if text is None:
         return None
     word = text.strip(SPACES).lower()
@@ -109,7 +108,7 @@ def text_to_boolean(text: str | None) -> int | None:
 
 
 def substring(text: str | None, start: int | None, length: int | None) -> str | None:
-    """Counts from 1; what lies before the text counts towards the length."""
+    """Counts from 1. Positions before the start of the text count towards the length."""
     if text is None or start is None or length is None:
         return None
     if length < 0:

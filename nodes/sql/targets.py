@@ -1,7 +1,6 @@
-"""WHERE clauses and result lists: what SELECT, UPDATE, DELETE and RETURNING share.
+"""Translates the table names, WHERE clauses and result lists that SELECT, UPDATE, DELETE and RETURNING share.
 
-Decides which table a statement means, which columns its result has and what PostgreSQL would call them, and what its
-WHERE says about key columns.
+It names result columns as PostgreSQL does, and finds the values that WHERE allows for key columns.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from nodes.sql.typed import Typed, mismatch, quote, wrapped
 from nodes.sql.types import UNKNOWN, WORDS
 
 MAX_OUTPUTS = 1_664  # PostgreSQL's own bound
-MAX_GUARDS = 1_000_000  # characters that a statement's guards add to it
+MAX_GUARDS = 1_000_000  # the most characters that `_guarded` may add to a statement
 
 
 class Output(NamedTuple):
-    """One column of a result: its name, the expression, its tree (None: out of `*`), whether an aggregate is in it."""
+    """Describes one result column. `node` is None if the column comes from `*`."""
 
     name: str
     item: Typed
@@ -35,7 +34,7 @@ class Output(NamedTuple):
 
 
 def table_name(node: exp.Expr) -> tuple[str, str]:
-    """(name, name it goes by) of a table in FROM, UPDATE …"""
+    """Returns the name and the alias of a table. The alias defaults to the name."""
     if not isinstance(node, exp.Table):
         raise refusal(node)
     only(node, "this", "alias")
@@ -49,7 +48,7 @@ def table_name(node: exp.Expr) -> tuple[str, str]:
 
 
 def where(scope: Scope, node: exp.Expr | None) -> tuple[str, dict[int, list[Typed]]]:
-    """The text of a WHERE clause ("" for none), and for columns the values it allows, all of them sources."""
+    """Returns the SQL of a WHERE clause or "", and for each column the constants or parameters that it must equal."""
     if node is None:
         return "", {}
     only(node, "this")
@@ -59,7 +58,7 @@ def where(scope: Scope, node: exp.Expr | None) -> tuple[str, dict[int, list[Type
     parts = conjuncts(node.this)
     for part in parts:
         item = translate(scope, part)
-        scope.lazy = 1  # PostgreSQL may stop at a false conjunct, so constants in the next ones may fail unseen.
+        scope.lazy = 1  # PostgreSQL may stop at a false conjunct and never evaluate the constants after it
         if item.type not in (BOOLEAN, UNKNOWN):
             what = "WHERE" if len(parts) == 1 else "AND"
             raise mismatch("42804", f"argument of {what} must be type boolean, not type {WORDS[item.type]}")
@@ -72,10 +71,10 @@ def where(scope: Scope, node: exp.Expr | None) -> tuple[str, dict[int, list[Type
 
 
 def _guarded(scope: Scope, items: list[Typed]) -> list[str]:
-    """The texts of conjuncts, of which those that may fail are asked of no row but those whose key the others name.
+    """Returns the SQL of the conjuncts. Those that may fail are evaluated only on rows that match the key equalities.
 
-    The engine finds rows by whichever condition it likes, and asks the rest in its own order. Locks follow the
-    equalities of key columns (`binding.route`), so without this an error could come from a row that is not locked.
+    The engine evaluates conditions in any order, but locks cover only the key equalities (`binding.route`). Without the
+    guard, a row that is not locked could cause an error.
     """
     key = scope.table.primary_key if scope.table is not None else ()
     equal = [(wrapped(item), *item.equal) for item in items if item.equal is not None]
@@ -88,12 +87,12 @@ def _guarded(scope: Scope, items: list[Typed]) -> list[str]:
 
 
 def _may_fail(item: Typed) -> bool:
-    """By its value in some row: what calls a function of ours."""
+    """Returns whether the conjunct calls one of our functions, which may raise an error for some row."""
     return item.equal is None and "pg_" in item.sql
 
 
 def conjuncts(node: exp.Expr) -> list[exp.Expr]:
-    """The parts that AND joins at the top."""
+    """Splits a condition at its top-level ANDs."""
     if isinstance(node, exp.And):
         only(node, "this", "expression")
         parts = [node.this, node.expression]
@@ -104,7 +103,7 @@ def conjuncts(node: exp.Expr) -> list[exp.Expr]:
 
 
 def outputs(scope: Scope, nodes: list[exp.Expr], clause: str) -> list[Output]:
-    """The result list; `*` is all of the user's columns."""
+    """Translates the result list, and expands `*` to the user's columns."""
     scope.clause = clause
     found: list[Output] = []
     for node in nodes:
@@ -150,7 +149,7 @@ def _star(scope: Scope, node: exp.Expr, alias: str) -> list[Output]:
 
 
 def settle(scope: Scope, found: list[Output]) -> list[Output]:
-    """What is still of unknown type in a result list is TEXT."""
+    """Gives the type TEXT to result columns that are still untyped."""
     return [
         output._replace(item=scope.coerce(output.item, TEXT)) if output.item.type == UNKNOWN else output
         for output in found
@@ -164,12 +163,12 @@ _CAST_NAMES = {
 
 
 def output_name(node: exp.Expr) -> str:
-    """What PostgreSQL calls a result column without alias."""
+    """Returns PostgreSQL's name for a result column without an alias."""
     return _name(node)[0]
 
 
 def _name(node: exp.Expr) -> tuple[str, bool]:
-    """(name, whether it is a strong one: not that of a type or of CASE)."""
+    """Returns the name and whether it is strong. A name taken from a type or from CASE is weak."""
     if isinstance(node, exp.Paren):
         return _name(node.this)
     if isinstance(node, exp.Column):
@@ -191,7 +190,7 @@ def columns_of(found: list[Output]) -> tuple[Column, ...]:
 
 
 def returning(scope: Scope, node: exp.Expr | None) -> tuple[str, tuple[Column, ...]]:
-    """The text of a RETURNING clause ("" for none) and its columns."""
+    """Returns the SQL of a RETURNING clause or "", and its columns."""
     if node is None:
         return "", ()
     only(node, "expressions")

@@ -1,4 +1,4 @@
-"""Tokens as sqlglot makes them: whatever is quoted is no word and no sign, whatever it says."""
+"""Reads sqlglot's tokens. A quoted token never counts as a keyword or symbol, whatever it contains."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ QUOTED = {TokenType.STRING, TokenType.IDENTIFIER}
 
 
 def word_of(token: Token) -> str:
-    """The word, words (ORDER BY is one token) or sign, lower case; "" of what is quoted."""
+    """Returns the token's text in lower case, or "" if it is quoted. Note that ORDER BY is one token."""
     return "" if token.token_type in QUOTED else token.text.lower()
 
 
 def first_word(token: Token) -> str:
-    """The first of these words."""
     return word_of(token).partition(" ")[0]

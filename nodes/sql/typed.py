@@ -1,4 +1,4 @@
-"""A translated expression: its text in the engine's dialect, its PostgreSQL type, and what is known of its value."""
+"""Defines translated expressions, and helpers that write their SQL."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from nodes.sql import numerics, types
 from nodes.sql.types import NUMERIC
 
 ATOM = 99
-NOTHING: Any = object()  # "not a constant": None is a constant
+NOTHING: Any = object()  # means "not a constant", because None is the constant NULL
 
 
 class Typed:
-    """A translated expression.
+    """Holds an expression's SQL in the engine's dialect, its PostgreSQL type, and known facts about its value.
 
-    `constant` is its value or NOTHING; `parameter` its position from 0 or -1; `column` its position in the table or
-    -1; `low`..`high` bound an integer; `equal` is set on `column = value` and `column IN (values)`: the column and the
-    values. `precedence` is that of its outermost operator.
+    `constant` is its value, or NOTHING. `parameter` and `column` are positions from 0, or -1. `low` and `high` bound an
+    integer. For `column = value` and `column IN (values)`, `equal` holds the column and the values. `precedence`
+    belongs to the outermost operator.
     """
 
     __slots__ = ("type", "sql", "precedence", "constant", "parameter", "column", "low", "high", "equal")
@@ -38,12 +38,12 @@ class Typed:
 
     @property
     def is_source(self) -> bool:
-        """Is its value known at bind, without evaluation?"""
+        """Returns whether this is a constant or a parameter, whose value is known at bind time."""
         return self.constant is not NOTHING or self.parameter >= 0
 
 
 def literal(value: Value) -> str:
-    """A value in the engine's form as text in its dialect."""
+    """Returns the SQL literal for a value in the engine's form."""
     if value is None:
         return "NULL"
     if isinstance(value, str):
@@ -68,15 +68,13 @@ def quote(name: str) -> str:
 
 
 def wrapped(item: Typed) -> str:
-    """SQLite's precedence is its own: operands that are not atoms go in parentheses."""
+    """Parenthesizes everything but atoms, because SQLite's precedence differs from PostgreSQL's."""
     return item.sql if item.precedence == ATOM else f"({item.sql})"
 
 
 def comparable(item: Typed) -> str:
-    """As an operand of a comparison: a NUMERIC compares by value.
-
-    No COLLATE may stand in an expression: in SQLite it would govern every comparison around it, those of texts too.
-    """
+    """Returns the SQL for an operand of a comparison. A NUMERIC is replaced by its sort key, because a COLLATE inside
+    an expression would also apply to every enclosing comparison, even of texts."""
     if item.type != NUMERIC:
         return wrapped(item)
     if isinstance(item.constant, str):
@@ -85,7 +83,7 @@ def comparable(item: Typed) -> str:
 
 
 def collated(item: Typed) -> str:
-    """As a key of ORDER BY, GROUP BY or DISTINCT, with no expression around it: a NUMERIC is told apart by value."""
+    """Returns the SQL for a whole key of ORDER BY, GROUP BY or DISTINCT, so that a NUMERIC compares by value."""
     return f"{wrapped(item)} COLLATE {numerics.COLLATION}" if item.type == NUMERIC else wrapped(item)
 
 

@@ -1,10 +1,9 @@
-"""SQL types: which there are, what text of unknown type means in each, which parameter values each takes and what a
-result gives.
+"""Lists the SQL types and converts their values (docs/architecture/8-sql.md).
 
-NUMERIC is a type of constants and of results of SUM and AVG only; UNKNOWN is the type of a quoted literal, NULL or
-parameter before its context gives it one, as in PostgreSQL. A value has two forms: the engine's, in rows, images and
-plans, and the client's, in parameters and results (docs/sql.md has the table).
-*Invariants*: a parameter's value is never coerced (but a decimal string is an integer, as JSON needs it).
+Rows, images and plans hold values in the engine's form; parameters and results use the client's form. No column has the
+type NUMERIC. As in PostgreSQL, a quoted literal, NULL or parameter is UNKNOWN until its context gives it a type.
+
+*Invariant*: a parameter's value is never coerced, except that a decimal string counts as an integer, as JSON needs.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DOUBLE, INT, TEXT, TIMESTAM
 NUMERIC, UNKNOWN = "NUMERIC", "UNKNOWN"
 
 INTEGERS = (INT, BIGINT)
-NUMBERS = (INT, BIGINT, NUMERIC, DOUBLE)  # each widens to the next ones by itself
+NUMBERS = (INT, BIGINT, NUMERIC, DOUBLE)  # each widens implicitly to the later ones
 
 _SHOWN_BITS = 1_000
 
-# What PostgreSQL calls them in its messages.
+# PostgreSQL uses these names in its messages.
 WORDS = {
     INT: "integer",
     BIGINT: "bigint",
@@ -44,7 +43,7 @@ RANGES = {
     BIGINT: (semantics.BIGINT_MIN, semantics.BIGINT_MAX),
 }
 
-# The SQL function that is PostgreSQL's input function of a type, and in Python.
+# Maps each type to its input function: the name in SQL, and the Python implementation.
 FROM_TEXT: dict[str, tuple[str, Callable[[str], Value]]] = {
     INT: ("pg_text_to_int4", semantics.text_to_int4),
     BIGINT: ("pg_text_to_int8", semantics.text_to_int8),
@@ -58,28 +57,27 @@ FROM_TEXT: dict[str, tuple[str, Callable[[str], Value]]] = {
 
 
 def from_text(text: str, to: str) -> Value:
-    """What a quoted literal means as a value of type `to`; 22P02, 22003 and others of the type's input function."""
+    """Parses a quoted literal as type `to`. Raises the errors of the input function, such as 22P02 and 22003."""
     return text if to == TEXT else FROM_TEXT[to][1](text)
 
 
 def widens(found: str, to: str) -> bool:
-    """Does a number of one type become one of the other by itself?"""
+    """Returns whether one number type widens implicitly to the other."""
     return found in NUMBERS and to in NUMBERS and NUMBERS.index(found) < NUMBERS.index(to)
 
 
 def wider(one: str, other: str) -> str:
-    """The type in which two numbers meet."""
     return max(one, other, key=NUMBERS.index)
 
 
 def _wrong(value: Value, to: str) -> BadRequest:
-    is_long = type(value) is int and value.bit_length() > _SHOWN_BITS  # Python would not write it
+    is_long = type(value) is int and value.bit_length() > _SHOWN_BITS  # Python refuses to format huge integers
     shown = "a number of this size" if is_long else f"{value!r:.80}"
     return BadRequest(f"a parameter of type {WORDS[to]} does not take {shown}", sqlstate="22P02")
 
 
 def check_text(text: str) -> str:
-    """Text that UTF-8 can hold, without NUL."""
+    """Raises 22021 if the text contains NUL or cannot be encoded as UTF-8."""
     if "\0" in text:
         raise BadRequest("text holds a NUL character", sqlstate="22021")
     if not text.isascii():
@@ -100,19 +98,19 @@ def _integer(value: Value, low: int, high: int, to: str) -> int:
     return int(value)
 
 
-def take_int(value: Value) -> Value:
+def encode_int(value: Value) -> Value:
     if (type(value) is int and -2147483648 <= value <= 2147483647) or value is None:
         return value
     return _integer(value, *RANGES[INT], INT)
 
 
-def take_bigint(value: Value) -> Value:
+def encode_bigint(value: Value) -> Value:
     if (type(value) is int and -9223372036854775808 <= value <= 9223372036854775807) or value is None:
         return value
     return _integer(value, *RANGES[BIGINT], BIGINT)
 
 
-def take_text(value: Value) -> Value:
+def encode_text(value: Value) -> Value:
     if type(value) is str:
         return check_text(value)
     if value is None:
@@ -120,13 +118,13 @@ def take_text(value: Value) -> Value:
     raise _wrong(value, TEXT)
 
 
-def take_boolean(value: Value) -> Value:
+def encode_boolean(value: Value) -> Value:
     if value is True or value is False or value is None:
         return value
     raise _wrong(value, BOOLEAN)
 
 
-def take_double(value: Value) -> Value:
+def encode_double(value: Value) -> Value:
     if value is None:
         return None
     if type(value) is float:
@@ -141,8 +139,8 @@ def take_double(value: Value) -> Value:
     raise _wrong(value, DOUBLE)
 
 
-def take_numeric(value: Value) -> Value:
-    """Text, or a number as it is written."""
+def encode_numeric(value: Value) -> Value:
+    """Accepts text or a number. A float is taken by its decimal representation."""
     if value is None:
         return None
     if type(value) is int:
@@ -154,8 +152,8 @@ def take_numeric(value: Value) -> Value:
     raise _wrong(value, NUMERIC)
 
 
-def take_bytea(value: Value) -> Value:
-    """Bytes, or base64 as JSON carries them."""
+def encode_bytea(value: Value) -> Value:
+    """Accepts bytes, or base64 text from JSON."""
     if type(value) is bytes or value is None:
         return value
     if type(value) is str:
@@ -163,7 +161,7 @@ def take_bytea(value: Value) -> Value:
     raise _wrong(value, BYTEA)
 
 
-def take_uuid(value: Value) -> Value:
+def encode_uuid(value: Value) -> Value:
     if value is None:
         return None
     if type(value) is str:
@@ -171,8 +169,8 @@ def take_uuid(value: Value) -> Value:
     raise _wrong(value, UUID)
 
 
-def take_timestamptz(value: Value) -> Value:
-    """An aware datetime, or text as a literal has it."""
+def encode_timestamptz(value: Value) -> Value:
+    """Accepts an aware datetime, or text in the format of a literal."""
     if value is None:
         return None
     if type(value) is str:
@@ -182,21 +180,21 @@ def take_timestamptz(value: Value) -> Value:
     raise _wrong(value, TIMESTAMPTZ)
 
 
-# For each type the function that returns a parameter's value in the engine's form, or raises.
-TAKE: dict[str, Callable[[Value], Value]] = {
-    INT: take_int,
-    BIGINT: take_bigint,
-    TEXT: take_text,
-    BOOLEAN: take_boolean,
-    NUMERIC: take_numeric,
-    DOUBLE: take_double,
-    BYTEA: take_bytea,
-    UUID: take_uuid,
-    TIMESTAMPTZ: take_timestamptz,
+# These functions convert a parameter to the engine's form, or raise BadRequest.
+ENCODE: dict[str, Callable[[Value], Value]] = {
+    INT: encode_int,
+    BIGINT: encode_bigint,
+    TEXT: encode_text,
+    BOOLEAN: encode_boolean,
+    NUMERIC: encode_numeric,
+    DOUBLE: encode_double,
+    BYTEA: encode_bytea,
+    UUID: encode_uuid,
+    TIMESTAMPTZ: encode_timestamptz,
 }
 
-# The types whose engine's form is not what a client gets, NULL aside.
-GIVE: dict[str, Callable[[Value], Value]] = {
+# These functions convert a non-NULL result to the client's form. The other types need no conversion.
+DECODE: dict[str, Callable[[Value], Value]] = {
     BOOLEAN: bool,
     DOUBLE: lambda value: math.nan if value == doubles.NAN else value,
     TIMESTAMPTZ: moments.to_datetime,

@@ -1,8 +1,8 @@
-"""Words that PostgreSQL 15 keeps for itself, lower case."""
+"""Lists PostgreSQL 15's keywords, in lower case."""
 
 from __future__ import annotations
 
-# Neither a column nor a table without quotes.
+# These words must be quoted to name a column or a table.
 RESERVED_WORDS = {
     "all", "analyse", "analyze", "and", "any", "array", "as", "asc", "asymmetric", "authorization", "binary",
     "both", "case", "cast", "check", "collate", "collation", "column", "concurrently", "constraint", "create",
@@ -14,13 +14,13 @@ RESERVED_WORDS = {
     "to", "trailing", "true", "union", "unique", "using", "variadic", "verbose", "when", "where", "window", "with",
 }  # fmt: skip
 
-# Names of values: they look like columns.
+# These words look like columns but are built-in values.
 VALUE_WORDS = {
     "current_catalog", "current_date", "current_role", "current_schema", "current_time", "current_timestamp",
     "current_user", "localtime", "localtimestamp", "session_user", "user",
 }  # fmt: skip
 
-# Aliases only behind AS.
+# These words can be aliases only after AS.
 NEED_AS = {
     "array", "char", "character", "create", "day", "except", "fetch", "filter", "for", "from", "grant", "group",
     "having", "hour", "intersect", "into", "isnull", "limit", "minute", "month", "notnull", "offset", "on", "order",
@@ -28,7 +28,7 @@ NEED_AS = {
     "within", "without", "year",
 }  # fmt: skip
 
-# What begins a statement that PostgreSQL has and this store has not.
+# These words begin PostgreSQL statements that this store does not support.
 REFUSED_STATEMENTS = {
     "abort", "analyze", "begin", "call", "checkpoint", "close", "cluster", "comment", "commit", "copy",
     "deallocate", "declare", "discard", "do", "end", "execute", "explain", "fetch", "grant", "import",
@@ -37,5 +37,5 @@ REFUSED_STATEMENTS = {
     "vacuum", "values", "with",
 }  # fmt: skip
 
-# The names a table has of itself.
+# Every PostgreSQL table has these columns.
 SYSTEM_COLUMNS = {"ctid", "xmin", "xmax", "cmin", "cmax", "tableoid"}

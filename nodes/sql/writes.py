@@ -1,4 +1,4 @@
-"""Plans of UPDATE and DELETE."""
+"""Plans UPDATE and DELETE."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from sqlglot import exp
 
 from nodes.errors import NotSupported
 from nodes.requests import Column, Params, Value
-from nodes.sql.binding import Arguments, Pool, Route, given, last_parameter, route
+from nodes.sql.binding import Arguments, Pool, Route, decoded, last_parameter, route
 from nodes.sql.bound import Bound, Merge
 from nodes.sql.expressions import Parameters, Scope, only, translate
 from nodes.sql.names import syntax_error
@@ -19,7 +19,7 @@ from nodes.sql.typed import Typed, mismatch, quote
 
 
 class ChangePlan:
-    """UPDATE and DELETE: the same text on every shard concerned."""
+    """An UPDATE or DELETE sends the same SQL to each of its shards."""
 
     reads_only = False
 
@@ -42,7 +42,7 @@ class ChangePlan:
         self.route = route
         self.constants: list[Value] = []
         self.tables = [(table.id, table.version)]
-        self.merge = Merge(given(columns))
+        self.merge = Merge(decoded(columns))
         self.used_values = last_parameter(sql)
 
     def bind(self, statement_number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0) -> Bound:
@@ -53,7 +53,7 @@ class ChangePlan:
         point, condition = self.route.point, self.condition
         fragments = {
             shard: Fragment(
-                statement_number, self.sql, values, self.tables, locks, True, point=point, condition=condition
+                statement_number, self.sql, values, self.tables, locks, writes=True, point=point, condition=condition
             )
             for shard, locks in targets.items()
         }
@@ -70,7 +70,7 @@ def plan_update(parsed: Parsed, node: exp.Update, table: TableDef, name: str) ->
     result, columns = returning(scope, node.args.get("returning"))
     changes = _assignments(scope, table, node.expressions)
     sql = f"UPDATE {table.physical} SET {', '.join(changes.values())}{condition}{result}"
-    return _change("update", parsed, table, sql, condition, columns, parameters, equalities, list(changes))
+    return _change("update", parsed, table, sql, condition, columns, parameters, equalities, changed=list(changes))
 
 
 def plan_delete(parsed: Parsed, node: exp.Delete, table: TableDef, name: str) -> ChangePlan:
@@ -95,26 +95,26 @@ def _change(
     changed: Sequence[int] = (),
 ) -> ChangePlan:
     pool = Pool(parameters.total)
-    way = route(table, equalities, pool, True, changed)
+    way = route(table, equalities, pool, writes=True, changed=changed)
     plan = ChangePlan(kind, table, sql, place_of(condition, sql), columns, arguments(parsed, parameters), way)
     plan.constants = pool.constants
     return plan
 
 
 def place_of(condition: str, sql: str) -> tuple[int, int]:
-    """Where the text of a WHERE begins and ends in that of its statement; (0, 0): there is none."""
+    """Returns the start and end of the WHERE clause in `sql`, or (0, 0) if it has none."""
     begin = sql.find(condition)
     return (0, 0) if begin < 0 else (begin, begin + len(condition))
 
 
 def arguments(parsed: Parsed, parameters: Parameters) -> Arguments:
-    """The parameters of a statement, when all of it is typed."""
+    """Checks and returns the parameters. Call it after the whole statement is typed."""
     parameters.check()
     return Arguments(parameters.types, parsed.names, parameters.uses_now)
 
 
 def target_column(scope: Scope, node: exp.Expr) -> int:
-    """The position of a column that is written; 42703."""
+    """Returns the position of a column that the statement writes. Raises 42703 if it does not exist."""
     assert scope.table is not None, "writes have a table"
     name = scope.fold(node)
     if name not in scope.columns:
@@ -132,7 +132,7 @@ def is_default(node: exp.Expr) -> bool:
 
 
 def _assignments(scope: Scope, table: TableDef, nodes: list[exp.Expr]) -> dict[int, str]:
-    """`column = value` for each by its position; all values are typed before any is converted, as PostgreSQL does."""
+    """Maps column positions to `column = value`. As in PostgreSQL, all values are typed before any is cast."""
     scope.clause = "UPDATE"
     for node in nodes:
         if not isinstance(node, exp.EQ) or not isinstance(node.this, exp.Column):

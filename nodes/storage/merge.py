@@ -18,7 +18,7 @@ from nodes.sql.functions import register
 from nodes.sql.patience import HERE, TakesLong
 from nodes.sql.schema import ShardRows
 from nodes.sql.typed import quote
-from nodes.sql.types import GIVE
+from nodes.sql.types import DECODE
 from nodes.storage.sqlite_connection import collected
 
 _local = threading.local()
@@ -66,8 +66,8 @@ def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
     else:
         found = _joined(plan, rows)
         count = sum(answer.row_count for answer in rows.values())
-    if plan.give:
-        to_client = [(position, GIVE[bound.columns[position].type]) for position in plan.give]
+    if plan.decode:
+        to_client = [(position, DECODE[bound.columns[position].type]) for position in plan.decode]
         found = [_given(row, to_client) for row in found]
     return Result(list(bound.columns), found, count)
 

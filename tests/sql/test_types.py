@@ -180,7 +180,7 @@ def test_the_text_of_a_time_is_the_time_again(moment):
 
 
 def test_every_type_has_words_and_takes_null():
-    for name, take in types.TAKE.items():
+    for name, take in types.ENCODE.items():
         assert name in types.WORDS
         assert take(None) is None
 
