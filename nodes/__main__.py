@@ -16,6 +16,7 @@ from pathlib import Path
 
 from nodes import compiled
 from nodes.runtime.config import Config, ConfigError, from_environment, load
+from nodes.version import VERSION
 
 CHECK_S = 3.0
 NICENESS = 3  # of a node: beside others that want the same processor it gets half as much as they
@@ -23,6 +24,7 @@ NICENESS = 3  # of a node: beside others that want the same processor it gets ha
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m nodes", description="A node of txstore.")
+    parser.add_argument("--version", action="version", version=f"txstore {VERSION}")
     commands = parser.add_subparsers(dest="command", required=True)
     for name, words in (("serve", "run one node in the foreground"), ("check", "ask a running node whether it serves")):
         command = commands.add_parser(name, help=words)
@@ -59,7 +61,8 @@ def serve(config: Config) -> int:
     from nodes.runtime import process
 
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s")
-    logging.info("n%d runs %s code", config.node, "compiled" if compiled.is_running() else "interpreted")
+    code = "compiled" if compiled.is_running() else "interpreted"
+    logging.info("n%d runs %s code of txstore %s", config.node, code, VERSION)
     _interrupt_nobody()
     listener.allow_most_descriptors()
     return process.serve(config)

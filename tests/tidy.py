@@ -18,6 +18,7 @@ FILE_LINES_MAX, FUNCTION_LINES_MAX = 400, 50
 FLOORS = {
     "nodes.constants": 0,
     "nodes.ids": 0,
+    "nodes.version": 0,
     "nodes.errors": 0,
     "nodes.requests": 0,
     "nodes.workload": 0,

@@ -11,6 +11,7 @@ import sys
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line
 
+from nodes.version import VERSION
 from txstore.config.home import HomeError
 
 OWN = ("nodes", "txstore", "monitoring")
@@ -23,6 +24,9 @@ def main() -> None:
 
 def run() -> None:
     """Carry out the command line; exit 2, in words, if the settings or packages do not allow that."""
+    if sys.argv[1:] in (["version"], ["--version"]):  # Django would print its own
+        sys.stdout.write(f"txstore {VERSION}\n")
+        return
     try:
         execute_from_command_line(sys.argv)
     except (ImproperlyConfigured, HomeError) as error:

@@ -20,6 +20,7 @@ from nodes.client.surroundings import Address, Deadline, Socket, Surroundings
 from nodes.errors import AuthenticationFailed, Unavailable
 from nodes.wire.frames import FORMAT, MAX_HANDSHAKE_BYTES, MAX_NODE_BYTES, FrameError, Splitter, encode_frame
 from nodes.wire.handshake import CLIENT, NONCE_BYTES, Handshake, Hello
+from nodes.wire.vocabulary import Vocabulary
 
 
 class Unreachable(Unavailable, ConnectionError):
@@ -44,12 +45,14 @@ class Connection:
         "bytes_received",
         "number",
         "secrets",
+        "vocabulary",
     )
 
     def __init__(self, surroundings: Surroundings, name: str, connected: Socket) -> None:
         self.bytes_received = 0
         self.number = 0
         self.secrets = b""
+        self.vocabulary: Vocabulary | None = None
         self._surroundings = surroundings
         self._name = name
         self._socket = connected
@@ -121,6 +124,7 @@ class Connection:
                 raise AuthenticationFailed(f"{self._name}: {error}") from error
         self._splitter.limit = MAX_NODE_BYTES
         self.number = handshake.peer.node if handshake.peer else 0
+        self.vocabulary = handshake.peer.vocabulary if handshake.peer else None
         self.secrets = secrets
 
     async def _receive_piece(self, seconds: float, least: int = 1) -> bytes:

@@ -34,6 +34,7 @@ from nodes.wire.ages import Ages
 from nodes.wire.credentials import Credential
 from nodes.wire.frames import FrameError
 from nodes.wire.protocol import AskStatus, Done, Failed, FromClient, StatusIs
+from nodes.wire.vocabulary import can_answer
 
 PROBE_AFTER_S = 0.5
 
@@ -144,13 +145,16 @@ class Pool:
 
         is_whole = False
         try:
-            exchange = Exchange(connection, question(next(self._numbers)))
+            message = question(next(self._numbers))
+            if connection.vocabulary is not None and not can_answer(connection.vocabulary.from_clients, message):
+                raise NodeDown(f"n{connection.number} runs a version of txstore that lacks this call; upgrade it")
+            exchange = Exchange(connection, message)
             reply = await exchange.run(answer, until, silent)
             self._health.clear(node)
             if isinstance(reply, Done):
                 self._health.advise(node, self._node_of.get(reply.gateway, ANY))
             is_whole = exchange.is_even
-        except (BadRequest, TooLarge):
+        except (BadRequest, TooLarge, NodeDown):
             is_whole = True
             raise
         except (NotSent, Lost) as error:

@@ -258,7 +258,7 @@ PROCESS = (
         "txstore_build_info",
         GAUGE,
         "Always 1. The labels name the versions that run. Use them to follow an upgrade.",
-        ("code", "python"),
+        ("version", "code", "python"),
     ),
 )
 

@@ -41,6 +41,7 @@ from nodes.wire.handshake import (
     decode_last_words,
     encode_removed,
 )
+from nodes.wire.vocabulary import Fields, Vocabulary
 
 __all__ = ["Connection", "Limits", "Transport"]
 
@@ -77,6 +78,7 @@ class Transport(Owner):
         on_client_lost: Callable[[Connection], None],
         log: logging.Logger,
         decode_client: Callable[[bytes], Any] | None = None,
+        vocabulary: Vocabulary | None = None,
         limits: Limits | None = None,
         rng: random.Random | None = None,
         entropy: Callable[[int], bytes] = os.urandom,
@@ -88,14 +90,13 @@ class Transport(Owner):
         self.on_removed: Callable[[], None] = lambda: None
         self.sent_bytes = self.received_bytes = 0
         self._node, self._listen = node, listen
+        self.other_versions: dict[int, Fields] = {}  # the vocabulary of each peer where it differs from ours
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
-        self._secrets = secrets
+        self._secrets, self._vocabulary = secrets, vocabulary
         self._cluster_id, self._incarnation = cluster_id, incarnation
-        self._decode = decode
-        self._decode_client = decode_client or decode
+        self._decode, self._decode_client = decode, decode_client or decode
         self._on_peer_message = on_peer_message
-        self._on_peer_up = on_peer_up
-        self._on_peer_lost = on_peer_lost
+        self._on_peer_up, self._on_peer_lost = on_peer_up, on_peer_lost
         self._on_client_message = on_client_message
         self._on_client_lost = on_client_lost
         self._rng, self._entropy = rng or random.Random(), entropy
@@ -193,7 +194,7 @@ class Transport(Owner):
     # -- what connections ask and tell
     def begin_handshake(self, is_dialler: bool) -> Handshake:
         nonce = self._entropy(NONCE_BYTES)
-        mine = Hello(FORMAT, NODE, self._node, self._cluster_id(), self._incarnation, nonce)
+        mine = Hello(FORMAT, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._vocabulary)
         secrets = self._secrets()
         return Handshake(secrets[NODE] if is_dialler else secrets, mine, is_dialler)
 
@@ -230,6 +231,9 @@ class Transport(Owner):
             self.clients += 1
             connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
         elif connection.expected:
+            self.other_versions.pop(peer.node, None)
+            if peer.vocabulary is not None and peer.vocabulary != self._vocabulary:
+                self.other_versions[peer.node] = peer.vocabulary.from_nodes
             self._on_dialled(connection, peer.node)
         else:
             self._on_accepted(connection, peer.node)

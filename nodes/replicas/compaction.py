@@ -16,7 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from nodes.errors import SyncFailed
+import msgspec
+
+from nodes.errors import Corrupt, SyncFailed
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.runtime.messages import NODE_CODE, Anew, Boundaries, Boundary, decode_record, encode_record
 
@@ -196,7 +198,11 @@ def read_records(journal: Iterable[bytes]) -> dict[int, list[Any]]:
     """Code -> what the journal says of it, oldest first; of a log that was written anew, all from there on."""
     found: dict[int, list[Any]] = {}
     for data in journal:
-        code, record = decode_record(data)
+        try:
+            code, record = decode_record(data)
+        except msgspec.ValidationError as error:
+            advice = "start the version of txstore that wrote it"
+            raise Corrupt(f"the journal has a record that this version does not know ({error}): {advice}") from error
         if type(record) is Anew:
             found[code] = []
         else:

@@ -22,6 +22,7 @@ from nodes.replicas.group import Group
 from nodes.reports.lock_waits import participant_of
 from nodes.reports.status import doubts_of
 from nodes.storage.journal import Journal
+from nodes.version import VERSION
 
 USUAL_CAUSES = ("wounded", "timed_out")  # Prometheus misses the first events of a series that did not begin at zero.
 
@@ -47,7 +48,7 @@ class NodeMetrics:
 
     def _of_process(self) -> Iterator[Sample]:
         transport, code = self._transport, "compiled" if compiled.is_running() else "interpreted"
-        yield sample("txstore_build_info", 1, code=code, python=platform.python_version())
+        yield sample("txstore_build_info", 1, version=VERSION, code=code, python=platform.python_version())
         yield sample("txstore_node_starts_total", self._boot)
         yield sample("txstore_node_uptime_seconds", time.monotonic() - self._started_at)
         yield sample("txstore_client_connections", transport.clients)

@@ -3,7 +3,7 @@
     {"node": 1, "cluster_id": "9f…", "boot": 3, "ready": true, "clock_ms": 17…,
      "waiting": [[4, "127.0.0.1:7104", "5c…"]], "leaving": [[2, 4]], "gone": [],
      "nodes": [{"node": 1, "name": "n1", "address": "127.0.0.1:7101", "up": true, "error": "", "since_ms": 17…,
-                "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0}],
+                "version": "0.2.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0}],
      "groups": [{"group": "s1", "kind": "shard", "leader": 2, "epoch": 7, "members": [2, 3, 1], "learners": [],
                  "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000,
                  "replicas": [{"node": 2, "role": "leader", "applied_slot": 10, "last_slot": 10, "lag": 0,
@@ -23,7 +23,7 @@ because the log could not help any more; journal segments up to `released` are g
 chosen ones; `oldest_ms` is the age of the oldest transaction in doubt at any leader that serves. `since_ms`: when
 the other came, or when the asked node last heard it (its clock). `boot` counts lives of the node; `clock_ms` is its
 wall clock, and `clock_ahead_ms` how far that is ahead of the clock of the node that was asked, true to half of the
-question's way there and back. `refusal`: why the node refuses writes, if its disk makes it do so. The last five facts
+question's way there and back. `refusal`: why the node refuses writes, if its disk makes it do so. The last six facts
 of a node that is not up are null. `members` are the voters of a
 group. `waiting`: number, address and incarnation of who asks to be let in; `leaving`: node and successor (0: whoever
 has room); in `nodes` are neither the waiting nor the gone. `requests` counts what gateways did in this life, of all
@@ -232,8 +232,9 @@ def clock_ahead_ms(sent_ms: int, theirs_ms: int, received_ms: int) -> int:
 def _facts(answer: Status | None) -> Status:
     """What a node alone can tell."""
     if answer is None:
-        return dict.fromkeys(("boot", "ready", "free_bytes", "refusal", "clock_ahead_ms"))
+        return dict.fromkeys(("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms"))
     return {
+        "version": answer.get("version", "0.1.0"),  # which did not report it
         "boot": answer["boot"],
         "ready": answer["ready"],
         "free_bytes": answer["journal"]["free_bytes"],

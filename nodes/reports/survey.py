@@ -58,6 +58,9 @@ class Around(Protocol):
 
     def is_connected(self, peer: int) -> bool: ...
 
+    def can_answer(self, peer: int, question: Any) -> bool:
+        """Returns False if the peer runs a version that does not know the question."""
+
     def later(self, seconds: float, then: Callable[[], None]) -> None: ...
 
     def clock_ms(self) -> int: ...
@@ -73,7 +76,7 @@ class Survey:
     def __init__(self, around: Around, driver: Callable[[], Driver | None], time: Callable[[], float]) -> None:
         self._around, self._time = around, time
         self._driver = driver
-        self._asked: dict[int, tuple[Answers, Callable[[Answers], None], int]] = {}
+        self._asked: dict[int, tuple[Answers, Callable[[Answers], None], int, list[int]]] = {}
         self._workload = WorkloadReport()
         self._numbers = 0
         self._ticks = 0
@@ -272,10 +275,11 @@ class Survey:
     def _ask(self, question: Callable[[int], Any], own: Any, then: Callable[[Answers], None]) -> None:
         self._numbers += 1
         number = self._numbers
-        self._asked[number] = ({self._around.number: own}, then, self._around.clock_ms())
-        for node in self._nodes():
-            if node != self._around.number:
-                self._around.tell(node, question(number))
+        message, here = question(number), self._around.number
+        peers = [node for node in self._nodes() if node != here and self._around.can_answer(node, message)]
+        self._asked[number] = ({here: own}, then, self._around.clock_ms(), peers)
+        for node in peers:
+            self._around.tell(node, message)
         self._around.later(WAIT_S, lambda: self._give_up(number))
         self._tell_if_complete(number)
 
@@ -284,7 +288,7 @@ class Survey:
         now_ms = self._around.clock_ms()
         asked = self._asked.get(message.number)
         if asked is not None:
-            answers, _, sent_ms = asked
+            answers, _, sent_ms, _ = asked
             answers[peer] = message
             if isinstance(message, NodeStatusIs):
                 ahead_ms = status.clock_ahead_ms(sent_ms, message.status["clock_ms"], now_ms)
@@ -302,11 +306,11 @@ class Survey:
 
     def _missing(self, number: int) -> list[int]:
         """Who is connected and has not answered."""
-        answers, _, _ = self._asked[number]
-        return [node for node in self._nodes() if node not in answers and self._around.is_connected(node)]
+        answers, _, _, peers = self._asked[number]
+        return [node for node in peers if node not in answers and self._around.is_connected(node)]
 
     def _tell(self, number: int) -> None:
-        answers, then, _ = self._asked.pop(number)
+        answers, then, _, _ = self._asked.pop(number)
         then(answers)
 
     def _nodes(self) -> list[int]:

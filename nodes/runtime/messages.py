@@ -23,6 +23,7 @@ from nodes.requests import Commits, Decision, Reply, Result, Step, Transaction
 from nodes.wire.codec import Codec
 from nodes.wire.frames import MAX_NODE_BYTES
 from nodes.wire.protocol import FromClient, ToClient, Within, WorkloadIs, WorkloadQuestion
+from nodes.wire.vocabulary import Vocabulary, fields_of
 from nodes.workload import Search
 
 _log = logging.getLogger("txstore.node")
@@ -252,6 +253,8 @@ LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing
 TAKE_OVERS: frozenset[type] = frozenset((raft.TimeoutNow, paxos.TakeOver))  # "lead in my place"
 TRANSFER_MESSAGES: frozenset[type] = frozenset(typing.get_args(transfer.Message))
 COMPARISON_MESSAGES: frozenset[type] = frozenset(typing.get_args(comparison.Message))
+
+VOCABULARY = Vocabulary(fields_of(NodeMessage), fields_of(FromClient))
 
 peers: Codec[Any] = Codec(list[tuple[int, NodeMessage]])
 clients: Codec[Any] = Codec(FromClient)

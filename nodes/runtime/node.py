@@ -38,7 +38,7 @@ from nodes.reports.survey import Survey
 from nodes.runtime.clients import Clients
 from nodes.runtime.config import Config, ConfigError
 from nodes.runtime.garbage import Garbage, collect_from_now_on
-from nodes.runtime.messages import NODE_CODE, Boundaries, Boundary, clients, encode_record, payloads, peers
+from nodes.runtime.messages import NODE_CODE, VOCABULARY, Boundaries, Boundary, clients, encode_record, payloads, peers
 from nodes.runtime.ticker import Ticker
 from nodes.runtime.world import RealWorld
 from nodes.storage.journal import Journal
@@ -46,6 +46,8 @@ from nodes.storage.reserve import Reserve
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_decisions import SqliteDecisions
 from nodes.storage.stores import SqliteStores
+from nodes.version import VERSION
+from nodes.wire.vocabulary import can_answer
 
 HAND_OVER_S = 1.0
 MUST_NOT_RUN = 3  # the exit status of a node that has no part in its cluster any more
@@ -166,6 +168,7 @@ class Node:
             incarnation=self._incarnation,
             decode=peers.decode,
             decode_client=clients.decode,
+            vocabulary=VOCABULARY,
             on_peer_message=self._on_peer_message,
             on_peer_up=self._on_peer_up,
             on_peer_lost=self._on_peer_lost,
@@ -202,6 +205,9 @@ class Node:
     # -- Network of the driver
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
+        known = self._transport.other_versions.get(peer)
+        if known is not None:
+            items = [item for item in items if item[1].__struct_config__.tag in known]
         if self._transport.is_connected(peer):
             for payload in payloads(items):
                 self._transport.send(peer, payload)
@@ -301,6 +307,9 @@ class Node:
     def is_connected(self, peer: int) -> bool:
         return self._transport.is_connected(peer)
 
+    def can_answer(self, peer: int, question: Any) -> bool:
+        return can_answer(self._transport.other_versions.get(peer, VOCABULARY.from_nodes), question)
+
     def later(self, seconds: float, then: Callable[[], None]) -> None:
         self._loop.call_later(seconds, then)
 
@@ -316,6 +325,7 @@ class Node:
         return own | {
             "node": self.config.node,
             "cluster_id": founding.cluster_id.hex() if founding else "",
+            "version": VERSION,
             "boot": self._boot,
             "ready": self.driver is not None and self.driver.is_ready,
             "waiting": self._waiting(),

@@ -127,7 +127,8 @@ class Segment:
         _, format_number, number, first_sequence, _ = _HEADER.unpack(header)
         is_whole = _CRC.pack(google_crc32c.value(header)) == self._data[_HEADER.size : _HEADER_BYTES]
         if format_number not in (0, FORMAT) and (is_whole or not is_torn):
-            raise self._corrupt(f"it has format number {format_number}, this program reads {FORMAT}")
+            advice = "start the version of txstore that wrote it"
+            raise self._corrupt(f"it has format number {format_number}, this program reads {FORMAT}: {advice}")
         if is_whole:
             raise self._corrupt(
                 f"its header says segment {number} from batch {first_sequence}, "

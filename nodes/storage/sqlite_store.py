@@ -76,7 +76,7 @@ class SqliteStore:
         if formats == [(WITHOUT_CHECKSUMS,)]:
             self._write_checksums()
         elif formats != [(FORMAT,)]:
-            words = f"this program reads {FORMAT}: start the version that wrote it, or make its home anew"
+            words = f"this program reads {FORMAT}: start the version of txstore that wrote it"
             raise Corrupt(f"{self.path} has engine format {formats[0][0] if formats else 'none'}, {words}")
         if self.path is not None:
             demand_checksums(self._main.db)

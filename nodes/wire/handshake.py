@@ -36,6 +36,7 @@ from nodes.wire.credentials import NODE as NODE
 from nodes.wire.credentials import OPERATOR as OPERATOR
 from nodes.wire.credentials import Secrets, lines_of
 from nodes.wire.frames import FORMAT, FrameError
+from nodes.wire.vocabulary import OF_0_1_0, Vocabulary
 
 NONCE_BYTES = 32
 
@@ -52,6 +53,7 @@ class Hello(msgspec.Struct, frozen=True):
     cluster: bytes
     incarnation: bytes
     nonce: bytes
+    vocabulary: Vocabulary | None = None  # None: the other end may send any message
 
 
 class Greeting(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -88,6 +90,7 @@ class _About(msgspec.Struct, array_like=True, frozen=True):
     node: int
     cluster: bytes
     incarnation: bytes
+    vocabulary: Vocabulary | None = OF_0_1_0
 
 
 class _Opening(msgspec.Struct, array_like=True, frozen=True):
@@ -212,7 +215,7 @@ class Handshake:
         if about.cluster and self._mine.cluster and about.cluster != self._mine.cluster:
             raise AuthenticationFailed("the other end belongs to another cluster")
         self.secret, self.is_done = proved[0], True
-        self.peer = Hello(about.format, peer.role, about.node, about.cluster, about.incarnation, peer.nonce)
+        self.peer = Hello(role=peer.role, nonce=peer.nonce, **msgspec.structs.asdict(about))
         return [self._introduction()] if self._is_dialler and self._mine.role == NODE else []
 
     def _read(self, body: bytes) -> _About:
@@ -226,7 +229,7 @@ class Handshake:
 
     def _introduction(self) -> bytes:
         mine = self._mine
-        about = _about.encode(_About(mine.format, mine.node, mine.cluster, mine.incarnation))
+        about = _about.encode(_About(mine.format, mine.node, mine.cluster, mine.incarnation, mine.vocabulary))
         return _codec.encode(Introduction(about, self._mac(self.secret, self._is_dialler, about)))
 
     def _is_among(self, macs: list[bytes], secret: bytes) -> bool:

@@ -153,6 +153,13 @@ class LocalCluster:
             self._expected.add(process.pid)
             process.kill()
 
+    def stop(self, node: int) -> int:
+        """Sends SIGTERM, and returns the node's exit status."""
+        with self._lock:
+            self._expected.add(self.processes[node].pid)
+            self.processes[node].terminate()
+        return self.wait_ended(node)
+
     def pause(self, node: int) -> None:
         """SIGSTOP: returns when the kernel has stopped every thread."""
         process = self.processes[node]

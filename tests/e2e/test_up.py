@@ -26,13 +26,13 @@ READY_S = 60.0
 class Up:
     """One run of `manage.py up` on `home`, with everything it prints in `home.path/../said`."""
 
-    def __init__(self, home: Home, **variables: str) -> None:
+    def __init__(self, home: Home, code: Path = ROOT, **variables: str) -> None:
         self.home = home
         self.said_file = home.path.with_name("said")
         environment = {**os.environ, "TXSTORE_HOME": str(home.path), **variables}
         with self.said_file.open("wb") as said:
             self.process = subprocess.Popen(
-                [sys.executable, str(ROOT / "manage.py"), "up"], env=environment, stdout=said, stderr=said
+                [sys.executable, str(code / "manage.py"), "up"], env=environment, stdout=said, stderr=said
             )
 
     def said(self) -> str:

@@ -53,6 +53,7 @@ class Around:
         self.number = 1
         self.addresses = {node: ("127.0.0.1", 7100 + node) for node in (1, 2, 3)}
         self.connected = {1, 2, 3}
+        self.older: set[int] = set()
         self.now_ms = 50_000
         self.clock_set_ms = 0
         self.told: list[tuple[int, Any]] = []
@@ -73,6 +74,9 @@ class Around:
 
     def is_connected(self, peer: int) -> bool:
         return peer in self.connected
+
+    def can_answer(self, peer: int, question: Any) -> bool:
+        return peer not in self.older
 
     def later(self, seconds: float, then: Callable[[], None]) -> None:
         self.timers.append((seconds, then))
@@ -315,3 +319,14 @@ def test_a_node_answers_what_another_one_asks(around: Around) -> None:
 
 def test_what_is_not_the_surveys_is_left_to_others(around: Around) -> None:
     assert not around.survey.receive(2, "a message of the founding")
+
+
+def test_a_node_that_does_not_know_a_question_is_neither_asked_nor_waited_for() -> None:
+    around, answers = Around(), list[Any]()
+    around.older = {2, 3}
+    around.survey.status(True, answers.append)
+    around.time_is_up()
+    assert (around.told, len(answers)) == ([], 1)
+    around.older = set()
+    around.survey.status(True, answers.append)
+    assert len(answers) == 1, "the next question waits for them, because they did not miss an answer"

@@ -112,13 +112,12 @@ class Home:
         """The shape this home was made with; HomeError when the file is of another format."""
         try:
             kept = tomllib.loads(self.shape_file.read_text())
-            known = kept.pop("format") == FORMAT
-            shape = Shape(**kept)
+            if (found := kept.pop("format")) != FORMAT:
+                advice = "start the version of txstore that wrote it"
+                raise HomeError(f"{self.shape_file} has format {found}, but this version reads {FORMAT}: {advice}.")
+            return Shape(**kept)
         except (tomllib.TOMLDecodeError, KeyError, TypeError) as error:
-            raise HomeError(f"{self.shape_file} is not what an `up` wrote: {error!r}") from error
-        if not known:
-            raise HomeError(f"{self.shape_file} has a format that this version does not know.")
-        return shape
+            raise HomeError(f"{self.shape_file} is damaged: {error!r}") from error
 
     def node_addresses(self) -> list[str]:
         """`host:port` of every node, by number, as told or as the last `up` gave them; [] before the first. Nodes that

@@ -6,9 +6,12 @@ from typing import Any
 
 from django.templatetags.static import static
 
+from nodes.version import VERSION
+
 UNFOLD: dict[str, Any] = {
     "SITE_TITLE": "txstore",
     "SITE_HEADER": "txstore",
+    "SITE_SUBHEADER": f"Version {VERSION}",
     "SITE_SYMBOL": "database",
     "SITE_FAVICONS": [{"rel": "icon", "type": "image/svg+xml", "href": lambda request: static("monitoring/icon.svg")}],
     "STYLES": [lambda request: static("monitoring/narrow.css"), lambda request: static("monitoring/keyboard.css")],

@@ -12,6 +12,7 @@ from django.apps import apps
 from django.db import DatabaseError, InterfaceError, connection
 from django.db.migrations.recorder import MigrationRecorder
 
+from nodes.version import VERSION
 from txstore.config.home import HomeError
 
 POLL_S = 0.5
@@ -28,6 +29,15 @@ def refuse_unreachable() -> None:
         connection.ensure_connection()
     except (DatabaseError, InterfaceError) as error:
         raise HomeError(f"The database of DATABASE_URL cannot be used: {str(error).strip()}") from error
+
+
+def refuse_newer() -> None:
+    """Raises HomeError if a newer version of txstore has migrated the database."""
+    own = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
+    for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _on_disk()):
+        if label in own:
+            words = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
+            raise HomeError(f"{words}: start the version of txstore that wrote it.")
 
 
 def write_ahead() -> None:

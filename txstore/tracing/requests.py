@@ -19,6 +19,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 from nodes.client.exchange import attempt_ids
+from nodes.version import VERSION
 from txstore import store
 from txstore.tracing import callers_context, traceparent, tracer
 from txstore.tracing.databases import WITHOUT_MESSAGES
@@ -34,7 +35,8 @@ class RequestSpans:
     """Django middleware. The SDK reads sampling, batching, headers and certificates from the OTEL_* variables."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
-        resource = Resource.create({"service.name": "txstore"}).merge(OTELResourceDetector().detect())
+        service = {"service.name": "txstore", "service.version": VERSION}
+        resource = Resource.create(service).merge(OTELResourceDetector().detect())
         provider = TracerProvider(resource=resource, shutdown_on_exit=False)
         provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
         trace.set_tracer_provider(provider)

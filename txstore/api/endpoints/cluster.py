@@ -47,6 +47,7 @@ class Node(Struct):
     up: bool
     ready: Annotated[bool | None, about("The node takes requests.")]
     error: str
+    version: Annotated[str | None, about("The version of txstore that the node runs.")] = None
 
 
 class InDoubt(Struct):

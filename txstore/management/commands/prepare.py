@@ -20,6 +20,7 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> None:
+        database.refuse_newer()
         database.write_ahead()
         call_command("migrate", interactive=False, verbosity=0)
         users = get_user_model().objects

@@ -20,6 +20,8 @@ def run(console: Console, timeout: float, **_: Any) -> None:
     status = store.cluster().status(wide=True, timeout=timeout)
     console.print(f"Cluster {status['cluster_id'] or 'not founded yet'}, as n{status['node']} knows it")
     console.print(_nodes(status), _groups(status))
+    versions = [f"{node['name']} {node.get('version') or 'unknown'}" for node in status["nodes"]]
+    console.print(f"Versions: {', '.join(versions)}")
     doubt = status["in_doubt"]
     oldest = f", the oldest for {doubt['oldest_ms']} ms" if doubt["count"] else ""
     console.print(f"In doubt: {doubt['count']}{oldest}")

@@ -1,0 +1,91 @@
+"""Describes the formats of the wire, the journal and the stores, and compares two such descriptions.
+
+Run as a script, it prints the description of the code on PYTHONPATH, which may be the previous release.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import apsw
+from msgspec import inspect
+
+from nodes import ids
+from nodes.core.membership import Members
+from nodes.core.txn import entries
+from nodes.core.txn.messages import KeyRecord
+from nodes.requests import Result
+from nodes.runtime import messages
+from nodes.runtime.node import open_store
+from nodes.sql.keys import shard_slot
+from nodes.sql.schema import TableDef
+from nodes.storage import segments, sqlite_store
+from nodes.wire import frames, handshake, protocol
+
+KEYS = {"INT": 7, "BIGINT": -(2**40), "TEXT": "é", "BOOLEAN": True, "BYTEA": b"\xff"}
+
+
+def shape(kind: Any) -> dict[str, Any]:
+    """Maps each alternative of a type to its name and its parts. A part is [name, is required, shape]."""
+    info = kind if isinstance(kind, inspect.Type) else inspect.type_info(kind)
+    if isinstance(info, inspect.UnionType):
+        return {key: each for member in info.types for key, each in shape(member).items()}
+    if isinstance(info, inspect.StructType | inspect.NamedTupleType):
+        parts = [[field.name, field.required, shape(field.type)] for field in info.fields]
+        form = "array" if getattr(info, "array_like", True) else f"map of {sorted(part[0] for part in parts)}"
+        return {f"{form} {getattr(info, 'tag', None)}": [info.cls.__name__, parts]}
+    inner = [getattr(info, name) for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
+    parts = [[str(at), True, shape(each)] for at, each in enumerate(getattr(info, "item_types", inner))]
+    return {f"{type(info).__name__}{getattr(info, 'values', '')}": [type(info).__name__, parts]}
+
+
+def breaks(old: dict[str, Any], new: dict[str, Any], *, is_stored: bool, at: str = "") -> Iterator[str]:
+    """Yields each change that one of the two versions would misread. The wire may gain messages, and optional fields at
+    the end. Stored data may gain nothing, because an older replica would apply it differently."""
+    if is_stored or at:
+        yield from (f"{at}{new[key][0]} is new" for key in new.keys() - old.keys())
+    for key, (name, before) in old.items():
+        if key not in new:
+            yield f"{at}{name} is gone, or has another tag or type"
+            continue
+        after = new[key][1]
+        yield from (f"{at}{name}.{field} is gone" for field, _, _ in before[len(after) :])
+        yield from (f"{at}{name}.{field} is new" for field, needed, _ in after[len(before) :] if needed or is_stored)
+        for (field, _, was), (other, _, now) in zip(before, after, strict=False):
+            if field != other and field in [part[0] for part in after]:
+                yield f"{at}{name}.{field} has moved"
+            yield from breaks(was, now, is_stored=is_stored, at=f"{at}{name}.{field}: ")
+
+
+def describe() -> dict[str, Any]:
+    opening = handshake.Greeting | handshake.Proof | handshake.Refused | handshake.Introduction | handshake.Removed
+    wire = [messages.NodeMessage, protocol.FromClient, protocol.ToClient, opening, handshake._About]
+    journal = [messages.Record, entries.ShardEntry, entries.CoordinatorEntry, Members]
+    return {
+        "wire": [shape(kind) for kind in wire],
+        "stored": [shape(kind) for kind in (*journal, entries.OutcomeRecord, KeyRecord, TableDef, Result)],
+        "fixed": {
+            "format numbers": [frames.FORMAT, segments.FORMAT, sqlite_store.FORMAT],
+            "frame": frames.encode_frame(b"body").hex(),
+            "segment header": segments.encode_header(3, 2, 1).hex(),
+            "transaction id": ids.to_text(ids.mint(1, 2, 3, 4, "c1", b"abc", 5)),
+            "placement of keys": [shard_slot((kind,), (key,)) for kind, key in KEYS.items()],
+            "tables of a shard": _tables("s1"),
+            "tables of a coordinator": _tables("c1"),
+        },
+    }
+
+
+def _tables(group: str) -> list[str]:
+    columns = "SELECT t.name, c.* FROM sqlite_master t, pragma_table_info(t.name) c"
+    with tempfile.TemporaryDirectory() as folder:
+        open_store(group, Path(folder, "store")).close()
+        return sorted(map(str, apsw.Connection(f"{folder}/store").execute(columns)))
+
+
+if __name__ == "__main__":
+    print(json.dumps(describe()))

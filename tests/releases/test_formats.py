@@ -1,0 +1,101 @@
+"""This version and the previous release read each other's messages and data. docs/upgrading.md has the rules."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from typing import Any
+
+import msgspec
+import pytest
+from django.core.management import call_command
+from django.db import connection
+from django.db.migrations.recorder import MigrationRecorder
+
+from nodes.runtime.messages import VOCABULARY
+from nodes.version import VERSION
+from nodes.wire.frames import MAX_HANDSHAKE_BYTES
+from nodes.wire.vocabulary import OF_0_1_0, can_answer, fields_of
+from tests.releases import PREVIOUS, formats, unpack_previous
+from tests.tidy import ROOT
+from txstore.config.home import Home, HomeError
+
+A, B = ("a", int), ("b", int, 0)
+
+
+def message(*fields: Any, tag: int = 1) -> Any:
+    return msgspec.defstruct("Message", fields, array_like=True, tag=tag)
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    environment = {**os.environ, "PYTHONPATH": str(unpack_previous(tmp_path_factory.mktemp("previous")))}
+    return json.loads(subprocess.check_output([sys.executable, formats.__file__], env=environment))
+
+
+@pytest.mark.parametrize("where", ["wire", "stored"])
+def test_no_type_has_changed_in_a_way_that_breaks_a_mixed_cluster(previous: dict[str, Any], where: str) -> None:
+    pairs = zip(previous[where], formats.describe()[where], strict=True)
+    assert [words for old, new in pairs for words in formats.breaks(old, new, is_stored=where == "stored")] == []
+
+
+def test_files_frames_and_the_placement_of_keys_are_unchanged(previous: dict[str, Any]) -> None:
+    assert formats.describe()["fixed"] == previous["fixed"]
+
+
+def test_the_vocabulary_that_is_assumed_of_0_1_0_is_its_real_one(previous: dict[str, Any]) -> None:
+    real = [{int(key.split()[1]): len(parts) for key, (_, parts) in each.items()} for each in previous["wire"][:2]]
+    assert real == [OF_0_1_0.from_nodes, OF_0_1_0.from_clients]
+
+
+def test_the_vocabulary_fits_into_a_handshake() -> None:
+    assert len(msgspec.msgpack.encode(VOCABULARY)) < MAX_HANDSHAKE_BYTES - 128
+
+
+CHANGES = {  # the new type, and whether it breaks the wire and stored data
+    "renamed field": (message(("renamed", int), B), False, False),
+    "optional field at the end": (message(A, B, ("c", str, "")), False, True),
+    "new message": (message(A, B) | message(tag=2), False, True),
+    "required field": (message(A, ("b", int), ("c", str)), True, True),
+    "field in the middle": (message(A, ("c", int, 0), B), True, True),
+    "removed field": (message(A), True, True),
+    "other type": (message(("a", list[int]), B), True, True),
+    "wider type": (message(("a", int | None), B), True, True),
+    "other tag": (message(A, B, tag=2), True, True),
+}
+
+
+@pytest.mark.parametrize(("changed", "wire", "stored"), CHANGES.values(), ids=CHANGES)
+def test_the_comparison_finds_incompatible_changes(changed: Any, wire: bool, stored: bool) -> None:
+    old, new = formats.shape(message(A, B)), formats.shape(changed)
+    assert [any(formats.breaks(old, new, is_stored=each)) for each in (False, True)] == [wire, stored]
+
+
+def test_an_older_node_is_asked_only_if_it_knows_the_question_and_each_field_that_is_set() -> None:
+    older, newer = fields_of(message(A) | message(tag=2)), message(A, B)
+    assert [can_answer(older, each) for each in (newer(1), newer(1, 2), message(tag=3)())] == [True, False, False]
+
+
+def test_a_home_of_a_newer_format_is_refused(tmp_path: Any) -> None:
+    (tmp_path / "home.toml").write_text("format = 99\nregions = 2\n")
+    with pytest.raises(HomeError, match=r"has format 99.*start the version of txstore that wrote it"):
+        Home(tmp_path).shape()
+
+
+def test_a_database_with_a_newer_migration_is_refused(db: None) -> None:
+    MigrationRecorder(connection).record_applied("monitoring", "9999_future")
+    with pytest.raises(HomeError, match=r"monitoring\.9999_future.*start the version of txstore that wrote it"):
+        call_command("prepare")
+
+
+def test_the_changelog_begins_with_this_version_and_the_archived_one() -> None:
+    assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[:2] == [VERSION, PREVIOUS]
+
+
+@pytest.mark.parametrize("program", ["txstore", "nodes"])
+def test_the_command_line_prints_the_version(program: str) -> None:
+    printed = subprocess.check_output([sys.executable, "-m", program, "--version"], cwd=ROOT, text=True)
+    assert printed == f"txstore {VERSION}\n"
