@@ -92,10 +92,11 @@ def test_up_continues_with_a_home_that_the_previous_release_left_in_a_crash(prev
 
 
 def check_mixed(cluster: LocalCluster, upgraded: set[int]) -> None:
-    """Asks every node a question that only this version knows."""
+    """Asks every node questions that only this version knows."""
     versions = [VERSION if node in upgraded else PREVIOUS for node in cluster.numbers]
     with cluster.client(min(upgraded)) as client:
         eventually(lambda: [node["version"] for node in client.status()["nodes"]] == versions)
+        eventually(lambda: set(client.running().silent) == set(cluster.numbers) - upgraded)
     with cluster.client() as client:
         for _ in cluster.numbers:  # the client starts at another node each time
             eventually(lambda: sum(each.name == "txstore_build_info" for each in client.metrics()) == len(upgraded))
