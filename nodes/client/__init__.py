@@ -1,4 +1,4 @@
-"""The client: the only door to the store for programs outside of it, Django included. `aio` has the same, awaited."""
+"""Every program, including Django, reaches the store through this client (docs/client.md). `aio` is for asyncio."""
 
 from nodes.client.cluster import Cluster as Cluster
 from nodes.client.statements import Rows as Rows

@@ -1,10 +1,7 @@
-"""How many connections of a node are in use, and who waits for one.
+"""Limits the connections in use per node, and queues the calls that find none free.
 
-A call that finds all connections of the nodes it would try in use waits in a queue; a connection that becomes free goes
-to the first in it that can use its node.
-
-*Invariants*: of a node never more than `most` are in use; nobody overtakes who waits for the same node; every `enter`
-that returned is followed by one `leave`.
+*Invariants*: at most `most` connections to a node are in use. A freed connection goes to the first waiting call that
+can use its node. Every successful `enter` is followed by one `leave`.
 """
 
 from __future__ import annotations
@@ -18,11 +15,11 @@ from nodes.errors import Unavailable
 
 
 class NodeDown(Exception):
-    """No usable connection to the node is to be had now."""
+    """No usable connection to the node is available now."""
 
 
 class _Waiter:
-    """A call in the queue, and the node whose connection it may use; -1 before its turn."""
+    """Represents a call in the queue. `node` is -1 until the call is granted a connection."""
 
     __slots__ = ("node", "nodes", "turn")
 
@@ -33,7 +30,7 @@ class _Waiter:
 
 
 class Admission:
-    """Of the nodes 0 to `count` - 1. Thread-safe. `turn` makes a place in the queue."""
+    """Counts connections to the nodes 0 to `count` - 1, and is thread-safe. `turn` creates a queue's wake-up signal."""
 
     def __init__(self, count: int, most: int, turn: Callable[[], Turn]) -> None:
         self.is_closed = False
@@ -44,8 +41,8 @@ class Admission:
         self._queue: deque[_Waiter] = deque()
 
     async def enter(self, nodes: list[int], deadline: Deadline) -> int:
-        """The first of `nodes` that has a connection to spare, which is taken out of them. NodeDown if none became free
-        in time, and then none is left of them; Unavailable after `close`."""
+        """Reserves a connection to the first of `nodes` that has one free, and pops that node from the list. On
+        timeout, empties the list and raises NodeDown. Raises Unavailable after `close`."""
         with self._lock:
             self._refuse_if_closed()
             node = next((node for node in nodes if self._in_use[node] < self._most), -1)
@@ -58,7 +55,7 @@ class Admission:
         return await self._wait(waiter, deadline)
 
     def leave(self, node: int) -> None:
-        """One connection fewer of this node is in use."""
+        """Releases a connection, or hands it to the first call that waits for this node."""
         with self._lock:
             heir = next((waiter for waiter in self._queue if node in waiter.nodes), None)
             if heir is None:
@@ -69,7 +66,7 @@ class Admission:
             heir.turn.call()
 
     def close(self) -> None:
-        """Refuse who comes, and who waits."""
+        """Refuses all waiting and future calls."""
         with self._lock:
             self.is_closed = True
             waiting, self._queue = self._queue, deque()
@@ -91,7 +88,7 @@ class Admission:
         raise NodeDown(f"all {self._most} connections that a node may have stayed in use (max_connections)")
 
     def _step_out(self, waiter: _Waiter) -> int:
-        """The node that it was given; it is given none afterwards."""
+        """Removes the waiter from the queue. Returns the node that it was granted, or -1."""
         with self._lock:
             if waiter in self._queue:
                 self._queue.remove(waiter)

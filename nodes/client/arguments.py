@@ -20,51 +20,51 @@ def address(text: str) -> Address:
     return host.strip("[]"), int(port)
 
 
-def checked_id(id: str, is_key_taken: bool = True) -> str:
+def checked_id(id: str, allows_key: bool = True) -> str:
     try:
-        ids.key_of(id) if is_key_taken and ids.is_key(id) else ids.from_text(id)
+        ids.key_of(id) if allows_key and ids.is_key(id) else ids.from_text(id)
     except ValueError as error:
         raise NotFound(f"no such transaction: {error}") from error
     return id
 
 
 def past(as_of: Past) -> str:
-    """In words, as a request has it."""
+    """Returns `as_of` as the text that a request carries."""
     if isinstance(as_of, timedelta):
         if as_of < timedelta(0):
-            raise BadRequest(f"`as_of` says how long ago, so {as_of!r} would lie ahead; nothing was asked")
+            raise BadRequest(f"`as_of` says how long ago, so {as_of!r} would be in the future; nothing was asked")
         return f"-{as_of // timedelta(milliseconds=1)}ms"
     if isinstance(as_of, datetime):
         if as_of.tzinfo is None:
-            raise BadRequest("`as_of` must say its time zone; nothing was asked")
+            raise BadRequest("`as_of` must have a time zone; nothing was asked")
         return as_of.isoformat()
     return str(as_of)
 
 
 def token(token: int | str) -> int:
-    """Also as REST gives it. BadRequest for what is none."""
+    """Accepts a number, or a string as REST returns it. Raises BadRequest for anything else."""
     try:
         number = int(token)
     except (TypeError, ValueError):
         number = -1
     if not 0 <= number < 1 << 63:
-        raise BadRequest(f"{token!r:.40} is no session token; nothing was asked")
+        raise BadRequest(f"{token!r:.40} is not a session token; nothing was asked")
     return number
 
 
 def staleness_ms(age: Age) -> int:
-    """BadRequest for what is no time that passes; at least a millisecond for what is above 0."""
+    """Rounds up to whole milliseconds. Raises BadRequest unless the age is finite and not negative."""
     seconds = age.total_seconds() if isinstance(age, timedelta) else age
     if not 0 <= seconds < math.inf:
-        raise BadRequest(f"`max_staleness` is a number of seconds from 0 on, not {age}; nothing was asked")
+        raise BadRequest(f"`max_staleness` must be 0 or more seconds, not {age}; nothing was asked")
     return math.ceil(seconds * 1000)
 
 
 def timestamp(since: int | datetime) -> int:
     if isinstance(since, int):
         if since < 0:
-            raise BadRequest(f"{since} is no timestamp; nothing was asked")
+            raise BadRequest(f"{since} is not a timestamp; nothing was asked")
         return since
     if since.tzinfo is None:
-        raise BadRequest("`since` must say its time zone; nothing was asked")
+        raise BadRequest("`since` must have a time zone; nothing was asked")
     return ids.timestamp_at(since)

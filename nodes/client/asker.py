@@ -1,4 +1,4 @@
-"""The pool as one user of it sees it: whatever is asked through an `Asker` carries that user's number to the nodes."""
+"""Wraps the pool for one user: every message sent through an `Asker` carries that user's number."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from nodes.wire.protocol import Failed, FromClient
 
 
 class Asker:
-    """`user` 0 is the program that holds the cluster secret. BadRequest for a number that no id has room for."""
+    """User 0 is the program that holds the cluster secret. Raises BadRequest if `user` does not fit in an id."""
 
     __slots__ = ("_pool", "_user", "surroundings")
 
@@ -27,18 +27,16 @@ class Asker:
         self._user = user
 
     def age_of(self, id: str) -> str:
-        """The age that an attempt gives to those after it; "" for what is no id (a faulty node named it)."""
+        """Returns the age that retries inherit from this attempt, or "" if a faulty node sent an invalid id."""
         try:
             return self._pool.ages.to_text(ids.age_of(ids.from_text(id)))
         except ValueError:
             return ""
 
     def candidates(self, number: int = 0) -> Candidates:
-        """As `Pool.candidates`."""
         return self._pool.candidates(number)
 
     def gateways(self) -> Candidates:
-        """As `Pool.gateways`."""
         return self._pool.gateways()
 
     def ask(
@@ -50,7 +48,6 @@ class Asker:
         until: Deadline,
         gives_up: GivesUp,
     ) -> Coroutine[Any, Any, tuple[Answer | Failed, str]]:
-        """As `Pool.ask`."""
 
         def of_user(number: int) -> FromClient:
             message = question(number)

@@ -1,10 +1,8 @@
-"""Everything that a program can ask of the store, written once, as coroutines.
+"""Defines every call of the client once, as a coroutine (docs/client.md).
 
-`nodes.client.aio.Cluster` is this class; `nodes.client.Cluster` has each of its methods as a blocking one. Every call
-answers within its time-out or raises a class of `nodes.errors`, whose `info.outcome` says whether it happened.
-
-It decides nothing itself: requests go to `submission`, interactive transactions to `interactive`, questions to
-`questions`, connections to `pool`.
+`nodes.client.aio.Cluster` is this class, and `nodes.client.Cluster` wraps each method as a blocking one. Every call
+returns within its timeout or raises an error of `nodes.errors`, whose `info.outcome` says whether it happened. The work
+is done in `submission` (one-shot requests), `session` (interactive transactions), `questions` and `pool`.
 """
 
 from __future__ import annotations
@@ -52,15 +50,15 @@ from nodes.wire import protocol
 from nodes.wire.credentials import CLIENT, OPERATOR, Credential
 from nodes.workload import Search, Workload, is_transaction
 
-TABLES_A_QUESTION = 500
+TABLES_PER_PAGE = 500
 
 T = TypeVar("T")
 
 
 class Calls:
-    """A client of one cluster; `timeout` in seconds, for each call that is given none itself."""
+    """Talks to one cluster. `timeout` is the default for each call, in seconds."""
 
-    _surroundings: type[Surroundings]  # of the form, for a client that is given none
+    _surroundings: type[Surroundings]  # the default, which the blocking and the asyncio subclass each set
 
     def __init__(self, pool: Pool, timeout: float, user: int = 0) -> None:
         if not 0 < timeout < math.inf:
@@ -82,32 +80,31 @@ class Calls:
         connect_timeout: float = 1.0,
         surroundings: Surroundings | None = None,
     ) -> Self:
-        """A client of the nodes at `"host:port,host:port"`; no connection is opened yet. ValueError for addresses of
-        another form, an empty secret, and bounds that are not above 0.
+        """Returns a client for the nodes at `"host:port,host:port"`, without connecting yet. Raises ValueError for a
+        malformed address, an empty secret, or a limit that is not positive.
 
-        `secret`: the credential of clients, or that of operators if `is_operator`: the text of its file, or the path
-        of the file, which is then read again when it changes.
-
-        `timeout`: seconds for each call that is given none itself. Of each node at most `max_connections` connections
-        are open; a call that finds none free waits for one. An idle connection is kept for `idle_timeout` seconds. A
-        node that does not answer within `connect_timeout` seconds is passed over."""
+        `secret` is the client credential, or the operator credential if `is_operator`. Pass the contents of its file,
+        or a Path, which is read again when the file changes. `timeout` is the default for each call. A call waits if
+        all `max_connections` connections to each node are busy. An idle connection is kept for `idle_timeout`, and a
+        node that does not answer within `connect_timeout` is skipped. All times are in seconds.
+        """
         credential = Credential.given(OPERATOR if is_operator else CLIENT, secret)
         nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
         limits = Limits(max_connections, idle_timeout, connect_timeout)
         return cls(Pool(nodes, credential, surroundings or cls._surroundings(), limits), timeout)
 
     def on_behalf_of(self, user: int) -> Self:
-        """A client that asks for a user of the calling program: what it begins belongs to that user. It shares this
-        one's connections, is made at next to no cost, and is closed with this one. `user` is a number of the program's
-        own choice, up to 16,777,215; 0 is the program itself. BadRequest for another number."""
+        """Returns a client whose transactions belong to `user`. It is cheap to create, shares this client's
+        connections, and closes with it. The program numbers its users from 1 to 16,777,215, and 0 is the program
+        itself. Other numbers raise BadRequest."""
         return type(self)(self._pool, self._timeout, user)
 
     async def close(self) -> None:
-        """Close the idle connections; later calls are Unavailable."""
+        """Closes the idle connections. Later calls raise Unavailable."""
         self._pool.close()
 
     async def submit(self, request: Request) -> Reply:
-        """Run a one-shot request within its own `timeout_ms`. OutcomeUnknown only if its fate could not be learnt."""
+        """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its fate stays unknown."""
         return await Submission(self._asker, request).run()
 
     async def execute(
@@ -118,8 +115,8 @@ class Calls:
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
     ) -> Result:
-        """One statement, one transaction. ResultsLost if it is committed and its answer was lost. Under an
-        `idempotency_key` it happens at most once, whoever asks for it again, and gives the same result."""
+        """Runs one statement as a transaction. Raises ResultsLost if it committed but the reply was lost. With an
+        `idempotency_key` it happens at most once, and every repeat returns the same result."""
         request = self._request([statement(sql, params, expect_rows)], timeout, idempotency_key)
         return _only_result(await self.submit(request))
 
@@ -133,9 +130,9 @@ class Calls:
         max_staleness: Age = 0,
         session_token: int | str = 0,
     ) -> Reply:
-        """Several statements, one transaction, one round trip. `expect_rows` holds for each that states none itself.
-        Under an `idempotency_key` they happen at most once; `repeated` tells that an earlier call had done it. `as_of`
-        and `max_staleness`, of SELECTs alone, and `session_token`: as in `query`."""
+        """Runs several statements as one transaction, in one round trip. `expect_rows` is the default for each. With an
+        `idempotency_key` they happen at most once, and the reply's `repeated` says that an earlier call ran them. See
+        `query` for `session_token`, and for `as_of` and `max_staleness`, which allow only SELECTs."""
         steps = listed(statements, expect_rows)
         return await self.submit(
             self._request(steps, timeout, idempotency_key, as_of, arguments.staleness_ms(max_staleness), session_token)
@@ -150,57 +147,54 @@ class Calls:
         max_staleness: Age = 0,
         session_token: int | str = 0,
     ) -> Rows:
-        """A SELECT on a snapshot; gives its rows. Of now, or `as_of` a past: a timestamp that a reply named, an aware
-        time, or how long ago ("-5s", or a timedelta). SnapshotTooOld when that is not kept any more.
+        """Runs a SELECT on a snapshot and returns its rows.
 
-        `max_staleness`, in seconds or a timedelta: it may be so old, and replicas near by answer where they can; 0: it
-        is not. `session_token`: that of a reply, or of rows; all that it had seen and done is seen."""
-        request = self._request(
-            [statement(sql, params)], timeout, "", as_of, arguments.staleness_ms(max_staleness), session_token
-        )
+        `as_of` reads the past: pass a timestamp from a reply, an aware datetime, or an age ("-5s" or a timedelta).
+        Raises SnapshotTooOld if that history is gone. `max_staleness` (seconds or a timedelta) accepts data of that
+        age, so that nearby replicas can answer. With the `session_token` of an earlier reply or `Rows`, the query sees
+        everything that the earlier request read or wrote.
+        """
+        steps, staleness_ms = [statement(sql, params)], arguments.staleness_ms(max_staleness)
+        request = self._request(steps, timeout, as_of=as_of, staleness_ms=staleness_ms, session_token=session_token)
         request.read_only = True
         reply = await self.submit(request)
         return Rows(_only_result(reply), reply.session_token)
 
     def transaction(self, timeout: float | None = None, age: str = "") -> Interactive:
-        """An interactive transaction, for `with`, which begins it and commits it at the end. `timeout` holds for each
-        call in it. `age` is what the error of a lost transaction named (`info.detail["age"]`): the new one keeps the
-        place of that one."""
+        """Returns an interactive transaction, which `with` begins and commits. `timeout` applies to each call in it. To
+        keep the priority of an aborted transaction, pass its error's `info.detail["age"]` as `age`."""
         seconds = self._seconds(timeout)
         return Interactive(self._asker, lambda: seconds, age)
 
     def opened(self, id: str, timeout: float | None = None) -> Interactive:
-        """The interactive transaction of that id, which another client may have begun. What is asked in it is not
-        numbered: a statement whose answer is lost is Unavailable, and it may have been done. NotFound for what is no
-        id."""
+        """Attaches to an open transaction, which another client may have begun. Raises NotFound for an invalid id. Its
+        requests are not numbered, so a statement whose reply is lost raises Unavailable and may have run."""
         seconds = self._seconds(timeout)
-        return Interactive(self._asker, lambda: seconds, id=arguments.checked_id(id, is_key_taken=False))
+        return Interactive(self._asker, lambda: seconds, id=arguments.checked_id(id, allows_key=False))
 
     async def run(
         self, function: Callable[..., Awaitable[T]], *args: Any, timeout: float | None = None, **kwargs: Any
     ) -> T:
-        """What `function(txn, *args, **kwargs)` gives in an interactive transaction, which is committed afterwards. If
-        that lost to another one, or its node is gone, the function is run again in a new one, of the same age, while
-        the time lasts: so it should do nothing else that counts."""
+        """Calls `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns its result. If the
+        transaction loses a conflict or its node, the function runs again in a new one of the same age, until the
+        timeout. So it should have no other side effects."""
         return await retried(self._asker, self._seconds(timeout), lambda txn: function(txn, *args, **kwargs))
 
     async def fate(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> Fate:
-        """What became of a transaction, by its id or its key, from any node; NotFound for what is no id of this
-        cluster, and for a key of which nothing is known. `since`, of a key: a time, or a timestamp that the cluster
-        gave, from before it was first sent; it is then *expired* if its record may be gone."""
-        return await ask_fate(
-            self._asker, arguments.checked_id(id), False, self._seconds(timeout), arguments.timestamp(since)
-        )
+        """Returns the fate of a transaction, by id or key. Raises NotFound for an id that is not from this cluster, or
+        an unknown key. For a key, pass as `since` a time or cluster timestamp from before its first use: the state is
+        then *expired* if its record may have been deleted."""
+        id, seconds = arguments.checked_id(id), self._seconds(timeout)
+        return await ask_fate(self._asker, id, fence=False, seconds=seconds, since=arguments.timestamp(since))
 
     async def fence(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> Fate:
-        """The same, and afterwards it is committed or will never be: with a key for as long as its record is kept. An
-        expired key is not fenced."""
-        return await ask_fate(
-            self._asker, arguments.checked_id(id), True, self._seconds(timeout), arguments.timestamp(since)
-        )
+        """Works like `fate`, and guarantees that a transaction that has not committed yet never will. For a key, this
+        holds as long as its record is kept. An expired key is not fenced."""
+        id, seconds = arguments.checked_id(id), self._seconds(timeout)
+        return await ask_fate(self._asker, id, fence=True, seconds=seconds, since=arguments.timestamp(since))
 
     async def status(self, wide: bool = True, timeout: float | None = None) -> dict[str, Any]:
-        """Nodes, groups, leaders, lag. `wide`: the node that is asked asks all others, too."""
+        """Returns the nodes, groups, leaders and lag. With `wide`, the contacted node also asks all others."""
         return (await self._ask(lambda number, ms: protocol.AskStatus(number, wide), protocol.StatusIs, timeout)).status
 
     async def metrics(self, timeout: float | None = None) -> list[Sample]:
@@ -247,8 +241,8 @@ class Calls:
         return (await self._ask(question, protocol.TransactionsAre, timeout)).page
 
     async def trace(self, id: str, timeout: float | None = None) -> Trace:
-        """The steps of a transaction that the nodes remember, and its fate, by its id or its key; NotFound for what is
-        no id of this cluster, and for a key under which nothing was committed."""
+        """Returns the remembered steps and the fate of a transaction, by id or key. Raises NotFound for an id that is
+        not from this cluster, or a key under which nothing was committed."""
         known = arguments.checked_id(id)
         if ids.is_key(known):
             known = (await self.fate(known, timeout)).transaction
@@ -267,20 +261,20 @@ class Calls:
         return answer.page
 
     async def note(self, notes: Iterable[tuple[str, int, str, str, str]], timeout: float | None = None) -> None:
-        """Add to the traces of transactions what this program did for them elsewhere, such as in its own databases. A
-        note is (id, microseconds since 1970, step, group, detail): `(reply.id, at_us, "prepared", "billing", "")`. The
-        nodes keep all of them, at most 500, or raise an error and keep none."""
+        """Adds steps that this program took elsewhere, such as in its own databases, to the traces of transactions. A
+        note is (id, microseconds since 1970, step, group, detail): `(reply.id, at_us, "prepared", "billing", "")`. A
+        call takes at most 500 notes. If it raises an error, the nodes keep none of them."""
         try:
-            told = msgspec.convert(list(notes), list[Note])
+            checked = msgspec.convert(list(notes), list[Note])
         except msgspec.ValidationError as error:
             raise BadRequest(f"a note is (id, at_us, step, group, detail): {error}; none was kept") from error
-        await self._ask(lambda number, ms: protocol.KeepNotes(number, told), protocol.NotesKept, timeout)
+        await self._ask(lambda number, ms: protocol.KeepNotes(number, checked), protocol.NotesKept, timeout)
 
     async def tables(self, after: str = "", limit: int | None = None, timeout: float | None = None) -> list[Table]:
-        """The tables in bytewise order of their names: those that come after `after`, at most `limit` of them."""
+        """Returns up to `limit` tables whose names come after `after`, in bytewise order."""
         found: list[Table] = []
         while limit is None or len(found) < limit:
-            most = TABLES_A_QUESTION if limit is None else min(TABLES_A_QUESTION, limit - len(found))
+            most = TABLES_PER_PAGE if limit is None else min(TABLES_PER_PAGE, limit - len(found))
             page = await self._tables("", found[-1].name if found else after, most, timeout)
             found += page
             if len(page) < most:
@@ -288,20 +282,20 @@ class Calls:
         return found
 
     async def table(self, name: str, timeout: float | None = None) -> Table:
-        """The table of that name, written as the catalog has it (`accounts`, without quotes); NotFound."""
-        found = await self._tables(name, "", 1, timeout) if name else []
+        """Returns a table by its name in the catalog (`accounts`, without quotes). Raises NotFound."""
+        found = await self._tables(name, after="", most=1, timeout=timeout) if name else []
         if not found:
             raise NotFound(f'relation "{name}" does not exist', sqlstate="42P01")
         return found[0]
 
     async def shards(self, timeout: float | None = None) -> list[Shard]:
-        """Every shard with its slots and nodes, `s0` first."""
+        """Returns every shard with its slots and nodes, `s0` first."""
         return (await self._ask(lambda number, ms: protocol.AskShards(number), protocol.ShardsAre, timeout)).shards
 
     async def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> Leadership:
-        """Have the node lead the group; returns when it does. NotFound for a group that is none and for a node
-        without a replica of it, Unavailable while that node is down or far behind. The group's preferred leader gets
-        it back after it was away."""
+        """Makes the node the group's leader, and returns once it leads. Raises NotFound if the group does not exist or
+        has no replica there, and Unavailable while the node is down or far behind. The group's preferred leader takes
+        over again the next time that it returns from an outage."""
         return (
             await self._ask(
                 lambda number, ms: protocol.TransferLeader(number, group, node, ms), protocol.LeadershipIs, timeout
@@ -309,18 +303,18 @@ class Calls:
         ).leadership
 
     async def add_node(self, node: int, timeout: float | None = None) -> Nodes:
-        """Let a node in that asks for it; returns when that is written down. NotFound if it does not ask (yet)."""
-        return await self._change_nodes("add", node, 0, False, timeout)
+        """Admits a node, and returns once that is recorded. Raises NotFound if the node has not asked to join."""
+        return await self._change_nodes("add", node, successor=0, fewer=False, timeout=timeout)
 
     async def remove_node(self, node: int, fewer: bool = False, timeout: float | None = None) -> Nodes:
-        """Have a node leave; others take over its replicas, by and by. Returns when that is written down. `fewer`: also
-        if not enough nodes are left for all replicas, which is a BadRequest otherwise."""
-        return await self._change_nodes("remove", node, 0, fewer, timeout)
+        """Removes a node, and returns once that is recorded; its replicas then move in the background. Raises
+        BadRequest if too few nodes would remain for all replicas, unless `fewer` is set."""
+        return await self._change_nodes("remove", node, successor=0, fewer=fewer, timeout=timeout)
 
     async def replace_node(self, node: int, successor: int, timeout: float | None = None) -> Nodes:
-        """Have a node leave, dead or alive, and another one, which was added, take its place in every group, by and by.
-        Returns when that is written down."""
-        return await self._change_nodes("replace", node, successor, False, timeout)
+        """Replaces a live or dead node with `successor`, which must have been added. Returns once that is recorded; the
+        replicas then move in the background."""
+        return await self._change_nodes("replace", node, successor, fewer=False, timeout=timeout)
 
     async def _change_nodes(self, action: str, node: int, successor: int, fewer: bool, timeout: float | None) -> Nodes:
         def question(number: int, ms: int) -> protocol.ChangeNodes:
@@ -339,7 +333,7 @@ class Calls:
         return (await self._ask(question, protocol.WorkloadIs, timeout)).workload
 
     async def _ask(self, question: Question, answer: type[Answer], timeout: float | None) -> Answer:
-        """A question that may be asked any number of times; `question` as in `questions`."""
+        """Sends a question that is safe to repeat."""
         return await ask(self._asker, question, answer, self._seconds(timeout))
 
     def _request(
@@ -371,5 +365,5 @@ class Calls:
 
 def _only_result(reply: Reply) -> Result:
     if reply.results_lost:
-        raise ResultsLost("the transaction is committed, its answer was lost", transaction=reply.id)
+        raise ResultsLost("the transaction is committed, but its answer was lost", transaction=reply.id)
     return reply.results[0]

@@ -1,7 +1,7 @@
-"""The blocking client: one object per process, shared by its threads, which survives a fork.
+"""Provides the blocking client. The threads of a process share one instance, and it survives a fork.
 
-Each method is one of `Calls`, run to its end in the caller's thread: a new call is written there, and named here in
-one line. Interactive transactions are blocking ones here, so what gives one is wrapped by hand.
+Each method runs a coroutine of `Calls` to completion in the caller's thread. To add a call, write it there and list it
+here. Methods that hand out an interactive transaction are wrapped by hand, so that the transaction blocks too.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _blocking(call: Callable[Concatenate[Calls, P], Coroutine[Any, Any, T]]) -> 
 
 
 class Cluster:
-    """A client of one cluster, made by `connect`."""
+    """Talks to one cluster. Create it with `connect`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -53,8 +53,7 @@ class Cluster:
         connect_timeout: float = 1.0,
         surroundings: Surroundings | None = None,
     ) -> Cluster:
-        """A client of the nodes at `"host:port,host:port"`; the options are those of `Calls.connect`, which has their
-        meaning, and docs/client.md. No connection is opened yet."""
+        """Returns a client for the nodes at `"host:port,host:port"`. `Calls.connect` describes the options."""
         return cls(
             _Calls.connect(
                 addresses,
@@ -75,19 +74,19 @@ class Cluster:
         self.close()
 
     def on_behalf_of(self, user: int) -> Cluster:
-        """As `Calls.on_behalf_of`."""
+        """See `Calls.on_behalf_of`."""
         return Cluster(self._calls.on_behalf_of(user))
 
     def transaction(self, timeout: float | None = None, age: str = "") -> Transaction:
-        """As `Calls.transaction`."""
+        """See `Calls.transaction`."""
         return Transaction(self._calls.transaction(timeout, age))
 
     def opened(self, id: str, timeout: float | None = None) -> Transaction:
-        """As `Calls.opened`."""
+        """See `Calls.opened`."""
         return Transaction(self._calls.opened(id, timeout))
 
     def run(self, function: Callable[..., T], *args: Any, timeout: float | None = None, **kwargs: Any) -> T:
-        """As `Calls.run`."""
+        """See `Calls.run`."""
 
         async def work(txn: Interactive) -> T:
             return function(Transaction(txn), *args, **kwargs)

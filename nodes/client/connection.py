@@ -1,14 +1,12 @@
-"""One connection from a client to one node: connect, prove a credential, then whole messages out and in.
+"""Connects a client to one node, authenticates, and then sends and receives whole messages.
 
-Opening one fails with `Unreachable` or AuthenticationFailed: certainly nothing was asked. Afterwards the clean end of
-the stream is `Ended` (all that the node wrote was received), any other failure, a reset for one, a plain
-ConnectionError (what the node wrote last may be missing), and silence a plain TimeoutError: whether a request that was
-sent happened, only who sent it can judge.
+If `open` fails, no request was sent. Later, `Ended` means that the stream ended cleanly and everything that the node
+wrote has arrived. After any other ConnectionError, such as a reset, the last messages may be missing. Silence raises
+TimeoutError. The caller decides what these errors mean for its request.
 
-*Invariants*: nothing but the handshake is sent before the node has proved the credential too; after a ConnectionError
-the connection is closed; a TimeoutError of `receive` leaves it whole, and the message may still be received.
-
-*Left out*: which node to turn to, reconnecting, and several calls on one connection.
+*Invariants*: only the handshake is sent until the node has proved the credential too. A ConnectionError closes the
+connection. After a TimeoutError from `receive` it stays usable, and the message may still arrive.
+*Left out*: choosing a node, reconnecting, and concurrent calls on one connection.
 """
 
 from __future__ import annotations
@@ -24,16 +22,16 @@ from nodes.wire.vocabulary import Vocabulary
 
 
 class Unreachable(Unavailable, ConnectionError):
-    """No connection to the node is to be had: nobody listens, no answer in time, or it is no node."""
+    """Connecting failed: nothing listens at the address, it did not answer in time, or it is not a node."""
 
 
 class Ended(ConnectionError):
-    """The other end closed the stream, behind a whole frame: nothing that it wrote is missing."""
+    """The peer closed the stream after a complete frame, so everything that it wrote has arrived."""
 
 
 class Connection:
-    """Made by `open`. `bytes_received` rises with all that comes, so that a caller sees a long message grow;
-    `number` is the node's, as it says itself; `secrets` are those that were proved."""
+    """Create it with `open`. `bytes_received` lets a caller see that a long message is still arriving. `number` is the
+    node number from the handshake, and `secrets` are the secrets that the handshake used."""
 
     __slots__ = (
         "__weakref__",
@@ -57,13 +55,13 @@ class Connection:
         self._name = name
         self._socket = connected
         self._splitter = Splitter(MAX_HANDSHAKE_BYTES)
-        self._bodies: deque[bytes] = deque()  # came whole, not yet asked for
+        self._bodies: deque[bytes] = deque()  # complete messages that `receive` has not returned yet
 
     @classmethod
     async def open(
         cls, surroundings: Surroundings, address: Address, secrets: bytes, seconds: float, role: str = CLIENT
     ) -> Connection:
-        """To the node at `address`, handshake included, within the seconds; Unreachable or AuthenticationFailed."""
+        """Connects and authenticates within `seconds`. Raises Unreachable or AuthenticationFailed."""
         deadline, name = Deadline(surroundings, seconds), "{}:{}".format(*address)
         try:
             connected = await surroundings.dial(address, seconds)
@@ -81,15 +79,15 @@ class Connection:
         return connection
 
     async def send(self, body: bytes, seconds: float) -> None:
-        """All of it, as one frame; ConnectionError if not all of it could be handed over."""
+        """Sends one frame. Raises ConnectionError if the socket did not accept all of it."""
         try:
             await self._socket.send(encode_frame(body), seconds)
         except OSError as error:
             raise self._lost(str(error)) from error
 
     async def receive(self, seconds: float, least: int = 1) -> bytes:
-        """The next message; TimeoutError if none was whole within the seconds, Ended at the end of the stream. Nobody
-        looks at it before `least` bytes have come or the seconds are over."""
+        """Returns the next message. Raises TimeoutError after `seconds`, and Ended at the end of the stream. The caller
+        need not be woken before `least` bytes have arrived or the time is up."""
         if not self._bodies:
             deadline = Deadline(self._surroundings, seconds)
             self._take(await self._receive_piece(seconds, 1 if self._splitter.is_within_frame else least))
@@ -98,15 +96,15 @@ class Connection:
         return self._bodies.popleft()
 
     def is_idle(self) -> bool:
-        """Nothing has come that was not asked for, no end and no reset: as far as is known here, the node listens."""
+        """Returns whether the connection seems reusable: no data, end of stream or reset has arrived."""
         return not self._bodies and not self._splitter.is_within_frame and self._socket.is_quiet()
 
     def close(self) -> None:
-        """May be called twice."""
+        """Closes the socket. A second call does nothing."""
         self._socket.close()
 
     def abandon(self) -> None:
-        """Let go of it without a word to the node."""
+        """Drops the connection without notifying the node."""
         self._socket.abandon()
 
     async def _shake_hands(self, secrets: bytes, role: str, deadline: Deadline) -> None:
@@ -119,7 +117,7 @@ class Connection:
             try:
                 answers = handshake.receive(await self.receive(deadline.left()))
             except FrameError as error:
-                raise self._lost(f"it is no node of this protocol: {error}") from error
+                raise self._lost(f"it does not speak this protocol: {error}") from error
             except AuthenticationFailed as error:
                 raise AuthenticationFailed(f"{self._name}: {error}") from error
         self._splitter.limit = MAX_NODE_BYTES

@@ -1,15 +1,12 @@
-"""What is asked within one interactive transaction, one thing after the other, until it is answered.
+"""Sends the requests of one interactive transaction, one at a time (docs/architecture/5-shard-transactions.md).
 
-Any node takes it and hands it on to the one that holds the transaction, which is turned to first: its number stands in
-the id. What is numbered is asked again, at another node too, when its answer was lost or a node does not take it: a
-repeat of the last number is answered as it was. But only for PATIENCE_S: a holder that is not reached by then is given
-up, for what it held is probably gone. A rollback may be repeated anyway, and has no number.
+The id names the node that holds the transaction. The client tries that node first; any other node forwards to it. If a
+numbered request is refused or its reply is lost, the client resends it, through any node: the holder answers a repeat
+of the last number with the same reply. After PATIENCE_S the client gives up, because the transaction is probably gone.
+A rollback is always safe to repeat and has no number.
 
-*Invariants*: a number is used for one thing alone; once it is not known whether a thing was done, nothing but a
-rollback is asked.
-*Left out*: what the end of a transaction means to its caller (interactive.py).
-
-See docs/architecture/5-shard-transactions.md.
+*Invariants*: a number belongs to only one request. Once a request is in doubt, only a rollback may follow.
+*Left out*: what the end of a transaction means to the caller (session.py).
 """
 
 from __future__ import annotations
@@ -32,8 +29,8 @@ PATIENCE_S = 2.0
 
 
 class Conversation:
-    """With whoever holds the transaction `id`. `was_lost`: an answer to what was asked last was lost, so that it may
-    have been done, whatever was heard later."""
+    """Talks to the holder of the transaction `id`. `was_lost` means that a reply to the last request was lost, so the
+    request may have run, whatever a later reply said."""
 
     def __init__(self, asker: Asker, id: str, is_numbered: bool) -> None:
         self.was_lost = False
@@ -42,27 +39,25 @@ class Conversation:
         self._holder = ids.node_of(ids.from_text(id))
         self._is_numbered = is_numbered
         self._seq = 0
-        self._is_open = False  # something is under way, or it is not known whether it was done
+        self._is_open = False  # a request is running, or its outcome is unknown
 
     async def ask(
         self, verb: int, answer: type[Answer], until: Deadline, statements: Sequence[Statement] = (), name: str = ""
     ) -> Answer:
-        """Raises what the node said, and Unavailable if nobody said anything. A call that is cancelled leaves open
-        whether it was done."""
+        """Raises the node's error, or Unavailable if no node answered. A cancelled call may still have run."""
         self.was_lost = False
         if self._is_open and verb != ROLLBACK:
             raise BadRequest("something else is under way in this transaction, or its answer was lost: roll it back")
         if until.left() <= 0:
-            raise Unavailable(
-                "not asked, for the time was up: the transaction takes longer than its timeout", retryable=False
-            )
+            raise Unavailable("nothing was asked: the transaction takes longer than its timeout", retryable=False)
         seq = self._seq + 1 if self._is_numbered and verb != ROLLBACK else 0
 
         def question(number: int, ms: int) -> Within:
             return Within(number, self._id, verb, seq, list(statements), name, ms)
 
         self._is_open = True
-        asking = _Asking(self._asker, question, answer, until, seq > 0 or verb == ROLLBACK, verb == COMMIT)
+        is_repeatable = seq > 0 or verb == ROLLBACK
+        asking = _Asking(self._asker, question, answer, until, is_repeatable, can_fence=verb == COMMIT)
         try:
             found = await asking.run(self._holder)
         except StoreError:
@@ -77,8 +72,8 @@ class Conversation:
 
 
 class _Asking(Generic[Answer]):
-    """One thing that is asked, until it is answered; used once. `is_settled`: who asks has a better way to learn what
-    became of it than to wait for a node that is silent. `is_doubtful`: it may have been done."""
+    """Retries one request until it is answered. With `can_fence`, the caller can learn the outcome without waiting for
+    a silent node. `is_doubtful` means that the request may have run."""
 
     def __init__(
         self,
@@ -87,7 +82,7 @@ class _Asking(Generic[Answer]):
         answer: type[Answer],
         until: Deadline,
         is_repeatable: bool,
-        is_settled: bool,
+        can_fence: bool,
     ) -> None:
         self.was_lost = self.is_doubtful = False
         self._asker = asker
@@ -95,7 +90,7 @@ class _Asking(Generic[Answer]):
         self._answer = answer
         self._until = until
         self._is_repeatable = is_repeatable
-        self._gives_up = is_repeatable or is_settled
+        self._gives_up = is_repeatable or can_fence
         self._reasons: list[str] = []
 
     async def run(self, holder: int) -> Answer | Failed:
@@ -111,10 +106,10 @@ class _Asking(Generic[Answer]):
                     is_limited = True
                     self._until = Deadline(self._asker.surroundings, min(self._until.left(), PATIENCE_S))
             if not await pauses.pause(self._until.left()):
-                raise Unavailable(f"the transaction's node is not reached: {'; '.join(self._reasons)}")
+                raise Unavailable(f"the transaction's node cannot be reached: {'; '.join(self._reasons)}")
 
     async def _put(self, candidates: Candidates) -> Answer | Failed | None:
-        """To the next node; None if it may be put to another one."""
+        """Tries the next node. Returns None if the caller may try another."""
         until = self._until
 
         def question(number: int) -> FromClient:
@@ -132,7 +127,7 @@ class _Asking(Generic[Answer]):
             self.was_lost = self.is_doubtful = True
             self._reasons.append(str(lost))
             if not self._is_repeatable:
-                words = "it may have been done in the open transaction or not, nothing is committed: roll it back"
+                words = "the request may or may not have run, and nothing is committed: roll it back"
                 raise Unavailable(f"the answer was lost: {lost}; {words}", retryable=False) from lost
             return None
         if not isinstance(found, Failed) or found.error.code != Unavailable.code or "age" in found.error.detail:

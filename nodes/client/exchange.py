@@ -1,20 +1,15 @@
-"""One question and its answer over one connection, and what is known when the connection fails.
+"""Sends one question over one connection and waits for the answer. If that fails, it reports what is known.
 
-A frame that did not leave whole is never acted on, so a failed send is `NotSent`: the question goes elsewhere. After
-a whole send there are three cases. After `Named`, whatever ended the connection: the named attempt may have any fate.
-Before it, at a clean end of the stream: a node writes `Named` before it begins, and all it wrote was read, so no
-attempt began. Before it, in every other case, nothing is known: a reset throws away what the node wrote last, and one
-that is silent until the time is up may still read the question later and begin.
+A node never acts on a partial frame, so a failed send raises `NotSent`. After a complete send there are three cases:
+- `Named` has arrived: that attempt may have any fate.
+- The stream ended cleanly without `Named`: no attempt began, because a node writes `Named` first.
+- Otherwise nothing is known. A reset may discard the node's last bytes, and a silent node may still begin later.
 
-A node that says nothing for SILENCE_S is asked for its status over the same connection, which it answers at once
-whatever else it does: so a long answer is told from a node that stopped. Each further SILENCE_S without a byte is
-reported, and who asked may give up.
+After SILENCE_S without a byte, the client probes the node with a status question on the same connection. A live node
+answers at once, which distinguishes a slow request from a stopped node. After each further SILENCE_S the caller may
+give up. To save a wake-up for `Named`, the first QUICK_S wait for more bytes than it has (nodes/wire/protocol.py).
 
-Who waits for an attempt to end need not wake up for its name: for the first QUICK_S no less is looked at than an answer
-has, which is longer than a name (nodes/wire/protocol.py).
-
-*Invariant*: an answer is only taken if it carries the number of the question; a connection that failed here, or still
-owes an answer, is never used again.
+*Invariants*: an answer must carry its question's number. A connection that failed or owes an answer is never reused.
 """
 
 from __future__ import annotations
@@ -33,11 +28,11 @@ from nodes.wire.protocol import AskStatus, Call, Failed, FromClient, Named, ToCl
 
 SILENCE_S = 1.0
 QUICK_S = 0.1
-ARE_YOU_THERE = 0  # the number of such a question; calls are numbered from 1
+ARE_YOU_THERE = 0  # the number of a probe; calls are numbered from 1
 
 Answer = TypeVar("Answer")
 GivesUp = Callable[[str], bool]
-"""Told of a silent node, with the named id so far (or ""): is there something better to do than to wait on?"""
+"""Decides whether to stop waiting for a silent node. It receives the attempt's id, or "" if none has arrived."""
 
 attempt_ids: ContextVar[list[str] | None] = ContextVar("attempt_ids", default=None)
 """If a caller sets a list here, the client appends the id of every attempt to it. Tracing uses this to see retries."""
@@ -45,16 +40,16 @@ attempt_ids: ContextVar[list[str] | None] = ContextVar("attempt_ids", default=No
 _codec: Codec[ToClient] = Codec(ToClient)
 
 LEAST_ANSWER = len(encode_frame(_codec.encode(Named(1 << 62, "t" * ids.TEXT_CHARS)))) + 1
-"""Bytes of a frame that says how a named attempt ended, at the least: one more than any name."""
+"""The final answer to a named attempt has at least this many bytes, which is more than any `Named` frame."""
 
 
 class NotSent(Exception):
-    """The question did not leave: nobody will act on it."""
+    """The question was not sent completely, so no node will act on it."""
 
 
 class Lost(Exception):
-    """The question left and the answer did not come. `id`: of the named attempt, or ""; `ended`: the stream ended
-    cleanly, nothing that the other side wrote is missing; `silent`: it said nothing until the time was up."""
+    """The question was sent but not answered. `id` is the attempt's id, or "". `ended` means that the stream ended
+    cleanly, so nothing is missing. `silent` means that the wait timed out."""
 
     def __init__(self, id: str, why: str, *, ended: bool = False, silent: bool = False) -> None:
         super().__init__(why)
@@ -64,8 +59,8 @@ class Lost(Exception):
 
 
 class Exchange:
-    """One question on its way over one connection; used once. `named` is the id of the attempt, as soon as it is heard.
-    `is_even`: the other side has answered all that it was asked, so that the connection may be used again."""
+    """Carries one question. `named` is the attempt's id, once it has arrived. `is_reusable` means that the node has
+    answered every probe, so the connection can return to the pool."""
 
     __slots__ = ("_connection", "_is_doubted", "_is_quick", "_owed", "_question", "named")
 
@@ -78,17 +73,15 @@ class Exchange:
         self._owed = 0
 
     @property
-    def is_even(self) -> bool:
+    def is_reusable(self) -> bool:
         return self._owed == 0
 
     async def run(self, answer: type[Answer], until: Deadline, gives_up: GivesUp) -> Answer | Failed:
-        """Ask, and wait for an answer of that type or Failed.
-
-        BadRequest or TooLarge: it cannot be sent, and the connection is as before. NotSent or Lost: the caller then
-        closes the connection."""
+        """Sends the question and returns an `answer` or Failed. After BadRequest or TooLarge, nothing was sent and the
+        connection is intact. After NotSent or Lost, the caller must close the connection."""
         payload = _encoded(self._question)
         try:
-            await self._connection.send(payload, until.left() / 2)  # time is left for another node
+            await self._connection.send(payload, until.left() / 2)  # leaves time to try another node
         except OSError as error:
             raise NotSent(str(error)) from error
         while True:
@@ -101,7 +94,7 @@ class Exchange:
                     collected.append(message.id)
             elif isinstance(message, (answer, Failed)):
                 return message
-            else:  # a fault of the other side: as good as no answer
+            else:  # the node broke the protocol, so we treat the answer as lost
                 kinds = f"{type(message).__name__} does not answer {type(self._question).__name__}"
                 raise Lost(self.named, kinds)
 
@@ -129,7 +122,7 @@ class Exchange:
         return await self._connection.receive(min(left, SILENCE_S))
 
     async def _doubt(self, until: Deadline, gives_up: GivesUp) -> None:
-        """SILENCE_S without a byte: the first time the node is asked whether it is there."""
+        """Handles SILENCE_S without a byte: probes the node the first time, and then lets the caller give up."""
         if self._is_doubted:
             if gives_up(self.named):
                 raise Lost(self.named, "the node fell silent", silent=True)
@@ -148,5 +141,5 @@ def _encoded(question: FromClient) -> bytes:
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadRequest(f"a value of the request cannot be sent: {error}", sqlstate="22P02") from error
     if len(payload) > MAX_CLIENT_BYTES:
-        raise TooLarge(f"the request has {len(payload)} bytes; at most {MAX_CLIENT_BYTES} are taken")
+        raise TooLarge(f"the request has {len(payload)} bytes; at most {MAX_CLIENT_BYTES} are allowed")
     return payload

@@ -1,12 +1,10 @@
-"""Which nodes a call should turn to: each another first, those that failed last.
+"""Orders the nodes that a call tries: round robin, with recently failed nodes last.
 
-A node that failed or fell silent is suspect, and tried last. Each SUSPECT_S one call turns to it first, to see whether
-it is back, while all others go on to avoid it; an answer clears it at once.
+A node that failed or fell silent is *suspect* until it answers again. Every SUSPECT_S, one call tries it first to see
+whether it is back. Replies recommend a gateway, which then comes first unless it is suspect. If that gateway reports
+that it is overloaded, the client returns to round robin for SPREAD_S.
 
-Nodes advise where a call does best; that node is turned to first while it is sound. If it has too much to do it says so
-itself, and for SPREAD_S each call begins with another node again.
-
-*Invariant*: a call gets each node once.
+*Invariant*: a call's candidates contain each node once.
 """
 
 from __future__ import annotations
@@ -22,39 +20,39 @@ ANY = -1  # no node in particular
 
 
 class Candidates:
-    """The nodes that one call may still try; false when none is left."""
+    """Lists the nodes that one call may still try. It is false when none is left."""
 
-    __slots__ = ("_sound", "_suspects")
+    __slots__ = ("_healthy", "_suspects")
 
-    def __init__(self, sound: list[int], suspects: list[int]) -> None:
-        self._sound, self._suspects = sound, suspects
+    def __init__(self, healthy: list[int], suspects: list[int]) -> None:
+        self._healthy, self._suspects = healthy, suspects
 
     def __bool__(self) -> bool:
-        return bool(self._sound or self._suspects)
+        return bool(self._healthy or self._suspects)
 
     def next(self) -> list[int]:
-        """Those to choose from now, the best first; who has tried one takes it out. Suspects only after all others."""
-        return self._sound or self._suspects
+        """Returns the healthy nodes, best first, or else the suspects. The caller removes each node that it tries."""
+        return self._healthy or self._suspects
 
 
 class Health:
-    """Of the nodes 0 to `count` - 1. Thread-safe."""
+    """Tracks the nodes 0 to `count` - 1, and is thread-safe."""
 
     def __init__(self, count: int, surroundings: Surroundings) -> None:
         self._now = surroundings.now
         self._count = count
         self._turns = itertools.count(int(surroundings.chance() * count))
         self._lock = threading.Lock()
-        self._look_again_at = [0.0] * count  # 0: nothing is known against it
+        self._look_again_at = [0.0] * count  # 0 means that the node is not suspect
         self._preferred = ANY
         self._spread_until = 0.0
 
     def gateways(self) -> Candidates:
-        """For a call: as the nodes advise."""
+        """Returns the candidates, with the recommended gateway first."""
         return self.candidates(self._preferred)
 
     def advise(self, by: int, node: int) -> None:
-        """The node `by` says where a call does best."""
+        """Records that the node `by` recommends `node` as the gateway."""
         if node == self._preferred:
             return
         if node != ANY:
@@ -64,23 +62,23 @@ class Health:
             self._preferred, self._spread_until = ANY, self._now() + SPREAD_S
 
     def candidates(self, first: int = ANY) -> Candidates:
-        """`first`: the node to turn to first, unless it is suspect."""
+        """Returns all nodes, beginning with `first` unless it is suspect."""
         turn, now = next(self._turns), self._now()
-        sound: list[int] = []
+        healthy: list[int] = []
         suspects: list[int] = []
         with self._lock:
             for node in ((turn + step) % self._count for step in range(self._count)):
                 if not self._look_again_at[node]:
-                    sound.append(node)
+                    healthy.append(node)
                 elif self._look_again_at[node] > now:
                     suspects.append(node)
                 else:
                     self._look_again_at[node] = now + SUSPECT_S
-                    sound.insert(0, node)
-        if first in sound:
-            sound.remove(first)
-            sound.insert(0, first)
-        return Candidates(sound, suspects)
+                    healthy.insert(0, node)
+        if first in healthy:
+            healthy.remove(first)
+            healthy.insert(0, first)
+        return Candidates(healthy, suspects)
 
     def suspect(self, node: int) -> None:
         self._look_again_at[node] = self._now() + SUSPECT_S

@@ -1,17 +1,15 @@
-"""The connections of a client: idle ones to reuse, and one question put over one of them.
+"""Pools a client's connections, and sends each question over one of them.
 
-An idle connection that was closed meanwhile is not lent: a call sent over it would be answered by a reset, which leaves
-its outcome open. One that lay idle for PROBE_AFTER_S, or whose node is suspect, is asked for the node's status before a
-call is sent over it: a node that stopped (without closing) is then found before anything was sent that it could act on
-later. One that was idle for `idle_s` is closed when another one of its node becomes idle.
+A call that is sent over a dead connection has an unknown outcome, so the pool checks a connection before it lends it.
+It discards the connection if the node has closed it, or if the credential file has changed since the handshake (nodes
+will stop accepting the old secret). If it was idle for PROBE_AFTER_S or its node is suspect, the pool first asks for
+the node's status, which finds a frozen node before that node receives a call that it could run later.
 
-When the credential's file has changed, a connection that was made before is not lent any more: the nodes close it when
-they stop to accept the former secret.
+A connection that was idle for `idle_s` is closed when another one to its node is returned. A forked child closes its
+copies of the sockets and starts with an empty pool; the parent is not affected.
 
-In a forked child the pool begins anew: the child closes its copies, and the parent's connections stay the parent's.
-
-*Invariants*: a connection is in use by one call or idle, never both; one that failed, or may still bring an answer that
-nobody waits for, is closed; one that broke takes the node's idle ones along; of a node at most `connections` are open.
+*Invariants*: a connection is either idle or used by one call. It is closed if it failed or may still deliver an
+unwanted answer. When it breaks, the node's idle connections are closed too. At most `connections` are open per node.
 """
 
 from __future__ import annotations
@@ -41,8 +39,7 @@ PROBE_AFTER_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """`connections` of each node at most; an idle one is kept for `idle_s` seconds; `connect_s` seconds for one to be
-    made, handshake included. ValueError for what is not above 0."""
+    """Limits the `connections` per node, their idle time, and the time to connect and authenticate."""
 
     connections: int = 64
     idle_s: float = 60.0
@@ -54,7 +51,7 @@ class Limits:
 
 
 class Pool:
-    """Connections to the nodes at `addresses`. Thread-safe, and safe to fork at any time."""
+    """Holds connections to the nodes at `addresses`. It is thread-safe, and safe to fork at any time."""
 
     def __init__(
         self, addresses: Sequence[Address], credential: Credential, surroundings: Surroundings, limits: Limits
@@ -64,12 +61,12 @@ class Pool:
         self._credential = credential
         self._limits = limits
         self._numbers = itertools.count(1)
-        self._node_of: dict[int, int] = {}  # by the number that it told in its handshake
+        self._node_of: dict[int, int] = {}  # node number from the handshake -> index of its address
         self._begin()
         _pools.add(self)
 
     def _begin(self) -> None:
-        """As when nothing was ever opened."""
+        """Resets the pool to its empty state."""
         count = len(self._addresses)
         self._health = Health(count, self.surroundings)
         self._admission = Admission(count, self._limits.connections, self.surroundings.turn)
@@ -82,11 +79,11 @@ class Pool:
         return Ages(self._credential.read())
 
     def candidates(self, number: int = 0) -> Candidates:
-        """The nodes to try, for one call; first the one of that number, if it is known."""
+        """Returns the nodes for one call to try, beginning with node `number` if its address is known."""
         return self._health.candidates(self._node_of.get(number, ANY))
 
     def gateways(self) -> Candidates:
-        """The nodes to try, for one call that commits or reads; first the one that the nodes advise."""
+        """Returns the nodes for a transaction or read to try, beginning with the recommended gateway."""
         return self._health.gateways()
 
     async def ask(
@@ -98,10 +95,11 @@ class Pool:
         until: Deadline,
         gives_up: GivesUp,
     ) -> tuple[Answer | Failed, str]:
-        """Put a question to the next candidate, which is one no longer: (its answer, the named id or "").
+        """Pops the next candidate and sends it a question. Returns the answer, and the attempt's id or "".
 
-        `question` is given its number when a connection is there. NodeDown: none was to be had before `begin`;
-        NotSent, Lost, BadRequest and TooLarge as in `Exchange`."""
+        `question(number)` builds the message once a connection is ready. Raises NodeDown if there is none by `begin`,
+        and the errors of `Exchange.run`.
+        """
         if self.surroundings.is_elsewhere():
             self.forget()
         admission = self._admission
@@ -113,7 +111,7 @@ class Pool:
             admission.leave(node)
 
     def close(self) -> None:
-        """Close what is idle; what is in use is closed when its call ends, and who waits is refused."""
+        """Closes the idle connections and refuses waiting calls. A busy connection closes when its call ends."""
         if self.surroundings.is_elsewhere():
             self.forget()
         self._admission.close()
@@ -121,7 +119,7 @@ class Pool:
             self._close_idle(node)
 
     def forget(self) -> None:
-        """Begin anew, and let go of all connections, which are of no use here."""
+        """Abandons all connections, because they belong to another process or event loop."""
         abandoned, is_closed = list(self._open), self._admission.is_closed
         self._begin()
         self._admission.is_closed = is_closed
@@ -137,13 +135,13 @@ class Pool:
         until: Deadline,
         gives_up: GivesUp,
     ) -> tuple[Answer | Failed, str]:
-        """One exchange; afterwards the connection is idle, or closed."""
+        """Runs one exchange, and then returns the connection to the pool or closes it."""
 
         def silent(named: str) -> bool:
             self._health.suspect(node)
             return gives_up(named)
 
-        is_whole = False
+        is_reusable = False
         try:
             message = question(next(self._numbers))
             if connection.vocabulary is not None and not can_answer(connection.vocabulary.from_clients, message):
@@ -153,19 +151,19 @@ class Pool:
             self._health.clear(node)
             if isinstance(reply, Done):
                 self._health.advise(node, self._node_of.get(reply.gateway, ANY))
-            is_whole = exchange.is_even
+            is_reusable = exchange.is_reusable
         except (BadRequest, TooLarge, NodeDown):
-            is_whole = True
+            is_reusable = True
             raise
         except (NotSent, Lost) as error:
             self._blame(node, error)
             raise
-        finally:  # A caller that gives up is no reason to blame the node; but its answer may still come.
-            self._keep(node, connection) if is_whole else connection.close()
+        finally:  # after a cancellation the node is not suspect, but its answer may still arrive
+            self._keep(node, connection) if is_reusable else connection.close()
         return reply, exchange.named
 
     async def _connected(self, node: int, deadline: Deadline) -> Connection:
-        """A connection that can be relied on; NodeDown if none is to be had in time."""
+        """Returns a checked idle connection or a new one. Raises NodeDown if neither is available in time."""
         with self._lock:
             lent = self._idle[node].pop() if self._idle[node] else None
         if lent is not None:
@@ -199,7 +197,7 @@ class Pool:
         return self._health.is_suspect(node) or self.surroundings.now() - since > PROBE_AFTER_S
 
     async def _is_alive(self, node: int, connection: Connection, deadline: Deadline) -> bool:
-        """Does the node answer over this connection? False if it is closed, NodeDown if it says nothing."""
+        """Probes the node. Returns False if the connection is broken, and raises NodeDown if the node is silent."""
         probe, is_alive = Exchange(connection, AskStatus(next(self._numbers))), False
         until = Deadline(self.surroundings, self._seconds(deadline))
         try:
@@ -222,7 +220,7 @@ class Pool:
         return seconds
 
     def _keep(self, node: int, connection: Connection) -> None:
-        """It is whole and has no question open, so it is idle now; those that were idle for too long are closed."""
+        """Returns a reusable connection to the pool, and closes those that have been idle for too long."""
         now = self.surroundings.now()
         closing: list[tuple[float, Connection]] = []
         with self._lock:
@@ -234,7 +232,7 @@ class Pool:
             each.close()
 
     def _blame(self, node: int, error: NotSent | Lost) -> None:
-        """After silence the node's idle connections are doubtful; after a break they presumably broke, too."""
+        """Marks the node as suspect. If the connection broke, closes the idle ones, which probably broke too."""
         self._health.suspect(node)
         if isinstance(error, NotSent) or not error.silent:
             self._close_idle(node)

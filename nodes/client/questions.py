@@ -1,7 +1,6 @@
-"""Questions that may be asked any number of times: the fate of an id, a fence, the state of the cluster.
+"""Sends questions that are safe to repeat, such as the fate of an id, a fence, or the state of the cluster.
 
-Each is put to one node after the other until one answers other than "later", within a deadline that is given as a
-number of seconds. A fence may be repeated: the second finds what the first made.
+A question goes to one node after another until it gets an answer or a permanent error, or until its time is up.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from nodes.wire.protocol import AskFate, Failed, FateIs, FromClient
 ANSWER_MARGIN_S = 0.1
 
 Question = Callable[[int, int], FromClient]
-"""Makes the message from its number and the milliseconds that are left for its answer."""
+"""Builds the message from its number and the milliseconds that are left for its answer."""
 
 
 async def ask(asker: Asker, question: Question, answer: type[Answer], seconds: float) -> Answer:
-    """The first answer of that type. Raises what the node said, Unavailable if none said anything in time."""
+    """Returns the first answer. Raises the node's error, or Unavailable if no node answered in time."""
     deadline, pauses = Deadline(asker.surroundings, seconds), Pauses(asker.surroundings)
     while True:
         try:
@@ -34,8 +33,8 @@ async def ask(asker: Asker, question: Question, answer: type[Answer], seconds: f
 
 
 async def _ask_each(asker: Asker, question: Question, answer: type[Answer], deadline: Deadline) -> Answer:
-    """The first answer in the pool's order. Each node has half of the time that is left; it is told a little less, so
-    that its own "not in time" still arrives."""
+    """Tries each node once and waits half of the remaining time for it. The node gets a slightly shorter timeout, so
+    that its own timeout error can still arrive."""
     reasons, candidates = [], asker.candidates()
     while candidates:
         until = deadline.earlier(deadline.left() / 2)
@@ -43,11 +42,11 @@ async def _ask_each(asker: Asker, question: Question, answer: type[Answer], dead
         try:
             reply, _ = await asker.ask(
                 candidates,
-                lambda number: question(number, milliseconds(until.left() - margin)),  # noqa: B023 (called before)
+                lambda number: question(number, milliseconds(until.left() - margin)),  # noqa: B023 (used at once)
                 answer,
-                until,
-                until,
-                lambda named: True,
+                begin=until,
+                until=until,
+                gives_up=lambda named: True,
             )
         except (NodeDown, NotSent, Lost) as error:
             reasons.append(str(error))
@@ -59,8 +58,8 @@ async def _ask_each(asker: Asker, question: Question, answer: type[Answer], dead
 
 
 async def ask_fate(asker: Asker, id: str, fence: bool, seconds: float, since: int = 0) -> Fate:
-    """The fate of an id or a key, after fencing it if `fence`. OutcomeUnknown if no node could tell it, whatever the
-    reason: "did not happen" would be taken for the fate. A fence that was not confirmed may stand."""
+    """Returns the fate of an id or key, after fencing it if `fence`. Raises OutcomeUnknown instead of Unavailable,
+    whose "did not happen" could be mistaken for the fate. An unconfirmed fence may have taken effect."""
     try:
         return (await ask(asker, lambda number, ms: AskFate(number, id, fence, ms, since), FateIs, seconds)).fate
     except Unavailable as error:
@@ -69,10 +68,10 @@ async def ask_fate(asker: Asker, id: str, fence: bool, seconds: float, since: in
 
 
 async def committed_at(asker: Asker, id: str, why: str, seconds: float) -> int:
-    """Fence an attempt whose answer was lost: when it was committed; Unavailable if it never will be, OutcomeUnknown if
-    that could not be learnt. `why`: what happened to the answer."""
+    """Fences an attempt whose answer was lost, and returns its commit timestamp. Raises Unavailable if it will never
+    commit, and OutcomeUnknown if its fate stays unknown. `why` says how the answer was lost."""
     try:
-        fate = await ask_fate(asker, id, True, seconds)
+        fate = await ask_fate(asker, id, fence=True, seconds=seconds)
     except StoreError as error:
         raise OutcomeUnknown(f"{why}; its fate could not be learnt: {error}", transaction=id) from error
     if fate.state == COMMITTED:
@@ -83,5 +82,4 @@ async def committed_at(asker: Asker, id: str, why: str, seconds: float) -> int:
 
 
 def milliseconds(seconds: float) -> int:
-    """For the wire: at least 1."""
     return max(1, int(seconds * 1000))

@@ -1,14 +1,11 @@
-"""A transaction of several requests: begun, asked statement by statement, committed or rolled back. Written once, as
-coroutines, like `Calls`: `nodes.client.aio.Transaction` is this class, `nodes.client.Transaction` its blocking form.
+"""Runs an interactive transaction. `nodes.client.aio.Transaction` is this class, and `nodes.client.Transaction` wraps
+it.
 
-A statement that fails leaves nothing, and only going back to a savepoint or rolling back is allowed then. A transaction
-that lost to another one, or whose node is gone, is over: every later call is told so. A commit whose answer was lost is
-fenced: afterwards it has happened, or never will.
+A failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. Once a transaction has
+lost a conflict or its node, every later call raises that error. A commit whose answer was lost is fenced, so it has
+either happened or never will. As in submission.py, each call reserves the end of its timeout for that fence.
 
-Each call is over when its time is, and of that a reserve at the end (as in submission.py) is kept for settling: nodes
-have to answer before it.
-
-*Invariant*: "did not happen" is raised of a commit only if that is certain.
+*Invariant*: a commit raises "did not happen" only if that is certain.
 """
 
 from __future__ import annotations
@@ -28,18 +25,16 @@ from nodes.errors import DID_NOT_HAPPEN, UNKNOWN, BadRequest, Conflict, StoreErr
 from nodes.requests import COMMITTED, Begun, Reply, Result, Statement
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Begin, Done, Opened, Ran
 
-NOT_OPEN = "25P01"  # its node knows nothing of it (any more)
-IS_FAILED = "25P02"  # a statement failed: it is to be undone before anything else
-LEAVE_S = 0.5  # for the rollback at the end of a block; else the idle time ends it
+NOT_OPEN = "25P01"  # the node does not know the transaction, or no longer knows it
+IS_FAILED = "25P02"  # a statement failed, so a rollback must come next
+LEAVE_S = 0.5  # the timeout of the rollback at the end of a block; if that fails, the idle timeout applies
 
 T = TypeVar("T")
 
 
 class Interactive:
-    """One interactive transaction, asked one thing at a time. `left` gives the seconds that a call may take.
-
-    `id`: "" before it is begun. `begun`: how long it lives, None where another program began it. `reply`: what `commit`
-    gave."""
+    """Takes one call at a time. `left` returns the seconds that a call may take. `id` is "" before `begin`. `begun` has
+    the time limits, or is None if another program began the transaction. `reply` is the result of `commit`."""
 
     def __init__(self, asker: Asker, left: Callable[[], float], age: str = "", id: str = "") -> None:
         self.id = id
@@ -49,7 +44,7 @@ class Interactive:
         self._left = left
         self._age = age
         self._conversation = Conversation(asker, id, is_numbered=False) if id else None
-        self._end = ""  # in words; "": it is open
+        self._end = ""  # says how the transaction ended, for error messages; "" while it is open
         self._loss: StoreError | None = None
 
     async def __aenter__(self) -> Self:
@@ -60,52 +55,52 @@ class Interactive:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        """Commit; or roll back, if the block or the commit failed. That a rollback fails is not raised."""
+        """Commits, or rolls back if the block or the commit failed. An error of the rollback is suppressed."""
         if self._end:
             return
         try:
             if error is None:
                 await self.commit()
         finally:
-            if not self._end:  # also when the time is up: else its locks stay until its idle time ends it
+            if not self._end:  # even after the deadline, or the locks would stay until the idle timeout
                 with suppress(StoreError):
                     await self._roll_back(LEAVE_S)
 
     async def begin(self) -> Begun:
-        """Open it at some node; nothing is locked yet."""
+        """Opens the transaction on some node. Nothing is locked yet."""
         if self.id:
-            raise BadRequest(f"the transaction {self.id} is begun already")
+            raise BadRequest(f"the transaction {self.id} has already begun")
         opened = await ask(self._asker, lambda number, ms: Begin(number, self._age), Opened, self._deadline().left())
         self.begun, self.id = opened.begun, opened.begun.id
         self._conversation = Conversation(self._asker, self.id, is_numbered=True)
         return opened.begun
 
     async def execute(self, sql: str, params: Params = (), expect_rows: int = -1) -> Result:
-        """One statement. It sees what this transaction has written, and locks what it reads."""
+        """Runs one statement. It sees this transaction's writes, and locks what it reads."""
         return (await self.submit([statement(sql, params, expect_rows)]))[0]
 
     async def execute_many(self, statements: Steps, expect_rows: int = -1) -> list[Result]:
-        """Several statements in one round trip, all of them or none. `expect_rows` holds for each that states none."""
+        """Runs several statements atomically, in one round trip. `expect_rows` is the default for each."""
         return await self.submit(listed(statements, expect_rows))
 
     async def query(self, sql: str, params: Params = ()) -> Rows:
-        """The rows of a statement."""
+        """Runs one statement and returns its rows."""
         return Rows(await self.execute(sql, params))
 
     async def submit(self, statements: list[Statement]) -> list[Result]:
-        """The results of the statements, all of them or none."""
+        """Runs the statements atomically and returns their results."""
         return await self._ran(RUN, statements)
 
     async def savepoint(self, name: str) -> None:
-        """Make one; an earlier one of that name is hidden."""
+        """Creates a savepoint, which hides an earlier one of the same name."""
         await self._ran(SAVE, name=name)
 
     async def rollback_to(self, name: str) -> None:
-        """Undo what came after the savepoint; locks stay. BadRequest (3B001) if there is none of that name."""
+        """Undoes the changes since the savepoint, but keeps the locks. An unknown name raises BadRequest (3B001)."""
         await self._ran(BACK_TO, name=name)
 
     async def commit(self) -> Reply:
-        """OutcomeUnknown only if its fate could not be learnt."""
+        """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
         conversation, deadline = self._open(), Deadline(self._asker.surroundings, self._left())
         try:
             done = await conversation.ask(COMMIT, Done, deadline.earlier(reserve_of(deadline.left())))
@@ -121,29 +116,29 @@ class Interactive:
         return self.reply
 
     async def _settled(self, error: StoreError, seconds: float) -> Reply:
-        """Fence it, after a commit whose answer says not all. That its node knows nothing of it says nothing."""
+        """Fences the transaction after an inconclusive commit. Even NOT_OPEN does not prove that it aborted."""
         self._end = "may be committed"
         try:
             commit_ts = await committed_at(self._asker, self.id, str(error), seconds)
         except Unavailable:
             self._end = "is rolled back"
             if error.info.sqlstate == NOT_OPEN:
-                error.info.outcome = DID_NOT_HAPPEN  # and never will
+                error.info.outcome = DID_NOT_HAPPEN  # the fence has made that certain
                 raise error from None
             raise
-        return Reply(self.id, COMMITTED, commit_ts, 1, [], [])
+        return Reply(self.id, COMMITTED, commit_ts, attempts=1, shards=[], results=[])
 
     async def rollback(self) -> None:
-        """Undo all of it. Unavailable if no node could be told in time: then its idle time ends it."""
+        """Rolls back. Raises Unavailable if no node answers in time; the idle timeout then ends the transaction."""
         await self._roll_back(self._left())
 
     async def _roll_back(self, seconds: float) -> None:
-        conversation = self._open(is_loss_told=False)
+        conversation = self._open(raises_loss=False)
         if self._loss is None:
             try:
                 await conversation.ask(ROLLBACK, Ran, Deadline(self._asker.surroundings, seconds))
             except StoreError as error:
-                is_own = self.begun is not None and error.info.sqlstate == NOT_OPEN  # and nobody has committed it
+                is_own = self.begun is not None and error.info.sqlstate == NOT_OPEN  # so nobody has committed it
                 if not is_own and not is_rolled_back(error):
                     raise
         self._end = "is rolled back"
@@ -159,32 +154,32 @@ class Interactive:
                 error.info.outcome = DID_NOT_HAPPEN  # nobody else has asked to commit it
             raise
 
-    def _open(self, is_loss_told: bool = True) -> Conversation:
-        """Refuses what is asked before the beginning and after the end."""
+    def _open(self, raises_loss: bool = True) -> Conversation:
+        """Returns the conversation. Raises an error if the transaction has not begun or has ended."""
         if self._conversation is None:
-            raise BadRequest("the transaction is not begun: that is done by `with`, or by `begin`")
+            raise BadRequest("the transaction has not begun: use `with`, or call `begin`")
         if self._end:
             raise BadRequest(f"the transaction {self._end}; nothing was asked")
-        if self._loss is not None and is_loss_told:
+        if self._loss is not None and raises_loss:
             raise StoreError.of(self._loss.info)
         return self._conversation
 
     def _deadline(self) -> Deadline:
-        """When nodes have to have answered."""
+        """Returns the time by which the nodes must answer."""
         left = self._left()
         return Deadline(self._asker.surroundings, left - reserve_of(left))
 
 
 def is_rolled_back(error: StoreError) -> bool:
-    """Is the transaction so, by what its node says? Only such an error names its age."""
+    """Returns whether the error says that the node rolled the transaction back. Only such errors carry an age."""
     if isinstance(error, TransactionAborted):
         return error.info.sqlstate != NOT_OPEN
     return "age" in error.info.detail or (isinstance(error, Conflict) and error.info.retryable)
 
 
 async def retried(asker: Asker, seconds: float, work: Callable[[Interactive], Awaitable[T]]) -> T:
-    """What `work` gives in a transaction that is committed. It is run again in a new one, of the same age, while the
-    last one certainly did not happen and a retry can help."""
+    """Runs `work` in a transaction, commits, and returns its result. Retries with the same age while the last attempt
+    certainly did not happen and a retry can help."""
     deadline, pauses, age = Deadline(asker.surroundings, seconds), Pauses(asker.surroundings), ""
     while True:
         txn = Interactive(asker, deadline.left, age)
@@ -193,7 +188,7 @@ async def retried(asker: Asker, seconds: float, work: Callable[[Interactive], Aw
                 return await work(txn)
         except StoreError as error:
             if age and not txn.id and isinstance(error, BadRequest):
-                age = ""  # it has become older than nodes take
+                age = ""  # the nodes no longer accept an age this old
                 continue
             age = age or str(error.info.detail.get("age", "")) or asker.age_of(txn.id)
             is_gone = error.info.sqlstate == NOT_OPEN and error.info.outcome == DID_NOT_HAPPEN

@@ -1,4 +1,4 @@
-"""Statements as a program writes them, and the rows that it gets back, in transactions of both kinds."""
+"""Checks the statements that a program passes, and wraps the rows that it gets back."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from nodes.wire.frames import FrameError
 
 Params = Sequence[Value] | dict[str, Value]
 Steps = Sequence[tuple[str, Params] | tuple[str, Params, int]]
-"""Statements with their parameters, and perhaps the rows that are expected of each."""
+"""Each step is a statement, its parameters, and optionally its expected row count."""
 FORM = "(sql, params) or (sql, params, expect_rows)"
 
 _codec: Codec[Any] = Codec(Any)
 
 
 class Rows(Sequence[list[Value]]):
-    """The rows of a query, each a list of values in the order of `columns`. `session_token` is that of the reply; 0
-    within a transaction, which has its own when it ends."""
+    """Holds the rows of a query, each a list of values in the order of `columns`. `session_token` comes from the reply.
+    Inside an interactive transaction it is 0, because only the commit returns a token."""
 
     def __init__(self, result: Result, session_token: int = 0) -> None:
         self.columns = [column.name for column in result.columns]
@@ -47,13 +47,12 @@ class Rows(Sequence[list[Value]]):
 
 
 def statement(sql: str, params: Params, expect_rows: int = -1) -> Statement:
-    """BadRequest for a statement that is no text, for parameters that are no list and no dict, and for one that is no
-    value."""
+    """Builds a Statement. Raises BadRequest if an argument or a parameter has the wrong type."""
     if not isinstance(sql, str):
         raise BadRequest(f"a statement is a text, not {_kind(sql)}")
-    if isinstance(params, str | bytes) or not isinstance(params, Iterable):  # a text would be one of its characters
+    if isinstance(params, str | bytes) or not isinstance(params, Iterable):  # a string would split into characters
         raise BadRequest(f"parameters are a list or a dict, not {_kind(params)}: put it in a list")
-    if type(expect_rows) is not int:  # True is none to a node
+    if type(expect_rows) is not int:  # nodes reject a bool here
         raise BadRequest(f"expect_rows is a number, not {_kind(expect_rows)}")
     if isinstance(params, dict):
         if not all(isinstance(name, str) for name in params):
@@ -66,7 +65,7 @@ def statement(sql: str, params: Params, expect_rows: int = -1) -> Statement:
 
 
 def listed(steps: Steps, expect_rows: int) -> list[Statement]:
-    """`expect_rows` holds for each that states none itself. BadRequest for what has another form than `Steps`."""
+    """Builds Statements, with `expect_rows` as the default for each. Raises BadRequest for malformed steps."""
     if not isinstance(steps, Iterable):
         raise BadRequest(f"statements are a list, each of them {FORM}, not {_kind(steps)}")
     return [_step(number, step, expect_rows) for number, step in enumerate(steps)]
@@ -89,11 +88,13 @@ def _check_values(values: Collection[Any], names: Iterable[Any]) -> None:
         return
     for name, value in zip(names, values, strict=True):
         if type(value) not in VALUES and not _becomes_value(value):
-            raise BadRequest(f"parameter {name} is no value: no column holds a {_kind(value)}", sqlstate="22P02")
+            raise BadRequest(
+                f"parameter {name} has an unsupported type: no column holds a {_kind(value)}", sqlstate="22P02"
+            )
 
 
 def _becomes_value(value: object) -> bool:
-    """A UUID, a date or a Decimal is sent as a text: what counts is what the node gets."""
+    """Checks the type that the node would receive. A UUID, a date or a Decimal arrives as text."""
     try:
         return type(_codec.decode(_codec.encode(value))) in VALUES
     except (TypeError, ValueError, OverflowError, RecursionError, FrameError):

@@ -1,23 +1,20 @@
-"""One request until its outcome is known or its time is up: attempts, their loss, their retry.
+"""Retries one request until its outcome is known or its time is up (docs/architecture/7-node.md).
 
-Every attempt is named, so the gateway makes exactly one under an id that is told before it begins. An attempt that
-certainly did not happen and may succeed later is made again, at another node if need be, with the age of the first; but
-not one that waited for a lock until its time was up, unless there is more left: its answer would say less.
-An attempt whose answer was lost is fenced at another node: afterwards it is committed (the reply then lacks its
-results) or will never be, and may be made again. A node that falls silent is left for another one, if the attempt was
-named or only reads; of an unnamed one that writes nobody could say anything, so it is waited for.
+Every attempt is *named*: the gateway sends its id first, and makes no other attempt. The client retries an attempt that
+certainly did not happen, with the first attempt's age and at another node if necessary (see `may_retry`).
 
-A request with an idempotency key is simply made again when its answer was lost, for it happens at most once: the answer
-then comes with its results. Attempts that are still open when the time is up, or when a retry cannot help, are fenced.
+If an answer is lost, the client fences the attempt at another node. Then it has either committed, and the reply lacks
+its results, or it never will and can be retried. The client leaves a silent node if it knows the attempt's id or the
+request only reads. Otherwise it keeps waiting, because no other node could report the outcome.
 
-The time is divided: a gateway has to answer before a reserve at the end (a fifth, at most RESERVE_S), which is kept
-for the fence. Between attempts lies a random pause, doubled each time. None is made again in less than LEAST_ATTEMPT_S:
-it would hardly be answered, and what the one before was told says more.
+A request with an idempotency key happens at most once, so after a lost answer it is simply resent and gets its results.
+If the client has to give up, it fences the attempts that are still open.
 
-*Invariants*: without a key no attempt is begun while an earlier one may still commit; "did not happen" is raised only
-if that is certain of every attempt.
+The last fifth of the timeout, at most RESERVE_S, is reserved for the fence. Retries use exponential backoff with
+jitter. None starts with less than LEAST_ATTEMPT_S left, because its timeout would hide the more useful last error.
 
-See docs/architecture/7-node.md.
+*Invariants*: without a key, no attempt begins while an earlier one may still commit. "Did not happen" is raised only if
+that is certain for every attempt.
 """
 
 from __future__ import annotations
@@ -44,14 +41,12 @@ from nodes.requests import COMMITTED, Reply, Request
 from nodes.wire.protocol import Call, Done, Failed
 
 RESERVE_S = 1.0
-_FOR = re.compile(r"\bfor\b", re.IGNORECASE)  # FOR UPDATE, or something else: the node knows
+_FOR = re.compile(r"\bfor\b", re.IGNORECASE)  # may be FOR UPDATE; only the node can decide that
 RESERVE_SHARE = 0.2
 LEAST_ATTEMPT_S = 0.25
 
 
 class Submission:
-    """Runs one request; used once."""
-
     def __init__(self, asker: Asker, request: Request) -> None:
         self._asker = asker
         self._request = request
@@ -63,10 +58,10 @@ class Submission:
         self._answer_by = self._deadline.earlier(reserve - min(reserve / 2, ANSWER_MARGIN_S))
         self._attempts = 0
         self._age = ""
-        self._open: list[str] = []  # attempts under the key whose answers were lost; "": one whose id was not heard
+        self._open: list[str] = []  # ids of keyed attempts whose answers were lost; "" if the id never arrived
 
     async def run(self) -> Reply:
-        """The reply; or the last error when the time is up or a retry cannot help."""
+        """Returns the reply. Raises the last error when the time is up or a retry cannot help."""
         pauses = Pauses(self._asker.surroundings)
         while True:
             try:
@@ -78,14 +73,14 @@ class Submission:
                     return await self._ended(error)
 
     async def _attempt(self) -> Reply:
-        """One attempt, at the first node that takes it."""
-        # What may be old is answered by any node's replicas as well: the nodes take turns.
+        """Makes one attempt at the first node that accepts it."""
+        # Any node's replicas can answer a stale read, so those go round robin.
         candidates = self._asker.candidates() if self._request.max_staleness_ms else self._asker.gateways()
         reasons = []
         while candidates:
             try:
                 answer, named = await self._asker.ask(
-                    candidates, self._call, Done, self._begin_by, self._answer_by, self._gives_up
+                    candidates, self._call, Done, begin=self._begin_by, until=self._answer_by, gives_up=self._gives_up
                 )
             except (NodeDown, NotSent) as error:
                 reasons.append(str(error))
@@ -106,7 +101,7 @@ class Submission:
         return bool(named or self._read_only or self._request.key)
 
     async def _judged(self, answer: Done | Failed, named: str) -> Reply:
-        """What the gateway said. Where it does not know the outcome, the home is asked."""
+        """Returns the gateway's reply or raises its error. An unknown outcome is settled at the attempt's home."""
         if isinstance(answer, Done):
             return self._own(answer.reply)
         error = StoreError.of(answer.error)
@@ -117,7 +112,7 @@ class Submission:
         raise error
 
     def _own(self, reply: Reply) -> Reply:
-        """With the attempts of this call; a repeat only if it was not this call that it repeats."""
+        """Adds this call's attempts to the reply. A repeat of one of them does not count as `repeated`."""
         reply.attempts += self._attempts - 1
         reply.repeated = reply.repeated and reply.id not in self._open
         return reply
@@ -138,11 +133,11 @@ class Submission:
         return Unavailable(f"{why}; the request may be made again under its key", transaction=self._request.key)
 
     async def _ended(self, error: StoreError) -> Reply:
-        """The last error, if it holds for the attempts too that are still open under the key."""
-        if isinstance(error, KeyReused):  # a key that belongs to another request lets none of them commit
+        """Fences the open attempts under the key. Returns the reply if one has committed, or else raises."""
+        if isinstance(error, KeyReused):  # the key belongs to another request, so none of them can commit
             raise error
         if "" in self._open:
-            words = f"{error}; of an earlier attempt under this key no answer came: make the request again, or fence it"
+            words = f"{error}; an earlier attempt under this key got no answer: make the request again, or fence it"
             raise OutcomeUnknown(words, transaction=self._request.key, retryable=True) from error
         for id in reversed(self._open):
             try:
@@ -152,30 +147,30 @@ class Submission:
         raise error
 
     async def _resolved(self, id: str, why: str) -> Reply:
-        """Fence the attempt: its reply without results if it is committed, Unavailable if it never will be."""
+        """Fences the attempt. Returns a reply without results if it committed; raises Unavailable if it aborted."""
         commit_ts = await committed_at(self._asker, id, why, self._deadline.left())
         ts = max(commit_ts, self._request.session_token)
-        return Reply(id, COMMITTED, commit_ts, self._attempts, [], [], ts, results_lost=True)
+        return Reply(id, COMMITTED, commit_ts, self._attempts, shards=[], results=[], ts=ts, results_lost=True)
 
 
 def may_retry(error: StoreError, left: float) -> bool:
-    """Did it certainly not happen, and can it within the seconds that are left? Who waited for a lock until the time
-    was up needs more than that. (A node waits for a minute at most, whatever time there is.)"""
+    """Returns whether the attempt certainly did not happen and a retry could succeed in `left` seconds. After a lock
+    timeout, more time must be left than the attempt waited. That can occur because a node waits at most a minute."""
     conflict, least = error.info.conflict, 0.0
     if conflict is not None and conflict.cause == TIME_UP:
         least = max(conflict.waited_ms / 1000, RESERVE_S)
-    is_limited = "retry_after_s" in error.info.detail  # somebody has to end something first, or make room
+    is_limited = "retry_after_s" in error.info.detail  # a limit was reached, so other work must end first
     return error.info.retryable and error.info.outcome == DID_NOT_HAPPEN and left > least and not is_limited
 
 
 def reserve_of(seconds: float) -> float:
-    """The end of a time that is kept for settling."""
+    """Returns how much of a timeout is reserved for the fence."""
     return min(RESERVE_S, seconds * RESERVE_SHARE)
 
 
 def _is_read_only(request: Request) -> bool | None:
-    """As the request says; if it says nothing and has SELECTs alone, it reads: a lost one may be made again. The
-    gateway is told so too, and would refuse one that writes; so nothing is said of a SELECT that may lock rows."""
+    """Infers `read_only` for a request of plain SELECTs, so that it can be resent after a lost answer. The gateway
+    enforces the flag, so it stays unset for a SELECT that may lock rows."""
     if request.read_only is None and all(_only_reads(each.sql) for each in request.statements):
         return True
     return request.read_only

@@ -1,10 +1,9 @@
-"""What the client needs of the world around it: a clock, chance, sleep, sockets, and a place to wait in a queue.
+"""Defines what the client needs from its environment: a clock, randomness, sleep, sockets and wake-up signals.
 
-The logic of the client is written once, as coroutines over these. Each form brings its own: in the blocking one
-(`threads.py`) nothing that is awaited ever suspends, so a coroutine runs to its end in one step of its caller's thread;
-in the awaited one (`aio/`) it suspends on the loop. Whatever decides anything stands on this side of the line.
+The client's logic is written once, as coroutines over these interfaces, whose implementations make no decisions. In
+`threads.py` they block instead of suspending, so a coroutine finishes in one step. In `aio/` they suspend.
 
-*Invariant*: every wait is given its seconds and ends by them.
+*Invariant*: every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -18,44 +17,43 @@ Address = tuple[str, int]
 
 
 class Socket(Protocol):
-    """A connected stream of bytes, used by one call at a time. `close` may be called twice."""
+    """One call at a time uses a socket. `close` may be called twice."""
 
     async def send(self, data: bytes, seconds: float) -> None:
-        """All of it; OSError (TimeoutError too) when not all of it was handed over, and then the rest never is."""
+        """Sends all the data. After an OSError, including TimeoutError, the remainder is never sent."""
 
     async def receive(self, seconds: float, least: int = 1) -> bytes:
-        """What came, b"" at the clean end of the stream; TimeoutError, or another OSError when it broke. It may wait
-        for `least` bytes, but no longer than the seconds: then it gives what there is."""
+        """Returns the received bytes, or b"" at a clean end of the stream. Raises TimeoutError or another OSError. It
+        may wait up to `seconds` for `least` bytes, and then returns those that have arrived."""
 
     def is_quiet(self) -> bool:
-        """It is open, and nothing lies here to be read, not even an end."""
+        """Returns whether the socket is open and has nothing to read, not even the end of the stream."""
 
     def close(self) -> None: ...
 
     def abandon(self) -> None:
-        """Let go of it without a word to the other side: in a process that was forked, where it belongs to the
-        parent, or after its loop has ended."""
+        """Drops the socket without notifying the peer, after a fork or after its event loop has ended."""
 
 
 class Turn(Protocol):
-    """One place in a queue."""
+    """Wakes one call that waits in a queue."""
 
     async def wait(self, seconds: float) -> None:
-        """Until `call` was called, or the time is up."""
+        """Waits for `call` or for the timeout."""
 
     def call(self) -> None:
-        """From any thread of the same client; at most once."""
+        """Wakes the waiter. Any thread of the client may call it, at most once."""
 
 
 class Surroundings(ABC):
-    """One for each client; a test gives its own."""
+    """Each client has one instance. Tests supply their own."""
 
     def now(self) -> float:
-        """Seconds of a clock that never goes back."""
+        """Returns monotonic seconds."""
         return time.monotonic()
 
     def chance(self) -> float:
-        """A random number in [0, 1)."""
+        """Returns a random number in [0, 1)."""
         return random.random()
 
     @abstractmethod
@@ -63,19 +61,18 @@ class Surroundings(ABC):
 
     @abstractmethod
     async def dial(self, address: Address, seconds: float) -> Socket:
-        """OSError if nobody is reached within the seconds, the look-up of the name included."""
+        """Resolves the name and connects within `seconds`, or raises OSError."""
 
     @abstractmethod
     def turn(self) -> Turn: ...
 
     def is_elsewhere(self) -> bool:
-        """Is what was opened before of no use here, and to be abandoned? RuntimeError if it is still used there."""
+        """Returns whether the client has moved to another loop or process and must abandon its sockets. Raises
+        RuntimeError if its old loop is still open."""
         return False
 
 
 class Deadline:
-    """A time by which something is over, `seconds` from now."""
-
     __slots__ = ("_at", "_surroundings")
 
     def __init__(self, surroundings: Surroundings, seconds: float) -> None:
@@ -83,16 +80,15 @@ class Deadline:
         self._at = surroundings.now() + seconds
 
     def left(self) -> float:
-        """Seconds, below 0 when it is past."""
+        """Returns the remaining seconds, which are negative after the deadline."""
         return self._at - self._surroundings.now()
 
     def earlier(self, seconds: float) -> Deadline:
-        """The deadline that many seconds before this one."""
         return Deadline(self._surroundings, self.left() - seconds)
 
 
 class Pauses:
-    """The pauses between tries: random, each up to twice as long as the one before."""
+    """Implements exponential backoff with jitter."""
 
     FIRST_S, LONGEST_S = 0.005, 0.25
 
@@ -101,7 +97,7 @@ class Pauses:
         self._most = self.FIRST_S
 
     async def pause(self, left: float) -> bool:
-        """Sleep; False, without sleeping, if the pause would use up the time that is `left`."""
+        """Sleeps and returns True. Returns False at once if the pause would use up the seconds that are `left`."""
         seconds = self._most * (0.5 + self._surroundings.chance() / 2)
         self._most = min(self._most * 2, self.LONGEST_S)
         if seconds >= left:

@@ -1,13 +1,10 @@
-"""The blocking form's surroundings: the threads of the caller, and sockets of the operating system.
+"""Implements `Surroundings` for the blocking client, with the caller's thread and blocking sockets.
 
-Every method that is awaited does its work before it returns and never suspends, so `run` takes a coroutine of the
-client to its end in one step, without a loop. To receive is one system call, for each lets another thread in: the
-kernel itself waits, for as long and for as many bytes as the socket was told last, which is seldom anything new.
+No method ever suspends, so `run` finishes a coroutine in one step, without an event loop. Every system call releases
+the GIL, so a receive makes only one: the timeout and the minimum size are socket options, which rarely change.
 
-Each wait can be ended by another thread (`work.py`): one for a socket by shutting it down, a pause or a dial after the
-second that it lasts at most.
-
-*Left out*: which node, what is sent, what a loss means.
+Another thread can cancel any wait (`work.py`). It interrupts a socket by shutting it down. A pause or a dial first runs
+to its end, which takes at most a second.
 """
 
 from __future__ import annotations
@@ -28,11 +25,11 @@ from nodes.client.work import interruptible, refuse_cancelled
 T = TypeVar("T")
 
 _PIECE_BYTES = 64 << 10
-_LOOK = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)  # to combine them takes as long as the call
+_LOOK = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)  # combining the flags would cost as much as the system call
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """What the coroutine returns or raises; it must stand on `Threads` alone."""
+    """Runs a coroutine to completion. It must not await anything that suspends."""
     try:
         coroutine.send(None)
     except StopIteration as end:
@@ -43,8 +40,6 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class Threads(Surroundings):
-    """For clients whose callers are threads."""
-
     async def sleep(self, seconds: float) -> None:
         interruptible(lambda: time.sleep(seconds), _let_it_end)
 
@@ -66,14 +61,12 @@ class Threads(Surroundings):
 
 
 class BlockingSocket:
-    """One connected socket, used by one thread at a time."""
-
     __slots__ = ("_least", "_seconds", "_socket")
 
     def __init__(self, connected: socket.socket) -> None:
         connected.setblocking(True)
         self._socket = connected
-        self._seconds, self._least = 0.0, 1  # as the kernel was told; 0: without end
+        self._seconds, self._least = 0.0, 1  # the current socket options; 0 seconds means no timeout
 
     async def send(self, data: bytes, seconds: float) -> None:
         refuse_cancelled()
@@ -84,7 +77,7 @@ class BlockingSocket:
         writable.register(self._socket, select.POLLOUT)
         while rest:
             if not interruptible(lambda: writable.poll(_milliseconds(deadline - time.monotonic())), self._interrupt):
-                raise TimeoutError(f"{len(rest)} of {len(data)} bytes were not taken in time")
+                raise TimeoutError(f"{len(rest)} of {len(data)} bytes were not sent in time")
             rest = rest[self._send_some(rest) :]
 
     async def receive(self, seconds: float, least: int = 1) -> bytes:
@@ -112,11 +105,11 @@ class BlockingSocket:
         self._socket.close()
 
     def abandon(self) -> None:
-        """Closing it here sends nothing while the parent has it open."""
+        """Closes this process's copy. That sends nothing while the parent keeps the socket open."""
         self._socket.close()
 
     def _interrupt(self) -> None:
-        """Whoever waits for this socket is told of its end."""
+        """Wakes the thread that waits on this socket."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -131,7 +124,7 @@ class BlockingSocket:
 
 
 class BlockingTurn:
-    """A lock that is held until the turn comes."""
+    """Blocks the waiter on a lock that `call` releases."""
 
     __slots__ = ("_closed",)
 
@@ -144,27 +137,27 @@ class BlockingTurn:
         interruptible(lambda: self._closed.acquire(timeout=patience), self.call)
 
     def call(self) -> None:
-        with suppress(RuntimeError):  # it came and was interrupted at once: one of the two is enough
+        with suppress(RuntimeError):  # a grant and a cancellation may both release the lock
             self._closed.release()
 
 
 def _let_it_end() -> None:
-    """Interrupts what ends by itself soon enough."""
+    """Does nothing. It serves as the interrupt of waits that end soon anyway."""
 
 
 def _timeval(seconds: float) -> bytes:
-    """For the kernel, for which none would be without end."""
+    """Packs a `struct timeval` of at least one microsecond, because zero would disable the timeout."""
     micros = max(1, int(min(seconds, 86_400.0) * 1_000_000))
     return struct.pack("ll", *divmod(micros, 1_000_000))
 
 
 def _milliseconds(seconds: float) -> float:
-    """For poll, which takes neither a negative number nor one of 32 bits or more."""
+    """Clamps a timeout for `poll`, which needs a non-negative number that fits in 31 bits."""
     return max(0.0, min(seconds, 86_400.0)) * 1000
 
 
 def _connected(sock: socket.socket, where: Any, deadline: float) -> socket.socket:
-    """The socket, connected; closed if that failed."""
+    """Connects the socket, and closes it if that fails."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.settimeout(max(0.001, deadline - time.monotonic()))
@@ -176,7 +169,7 @@ def _connected(sock: socket.socket, where: Any, deadline: float) -> socket.socke
 
 
 def _look_up(address: Address, seconds: float) -> list[Any]:
-    """What getaddrinfo gives. A name is looked up in a thread of its own: the resolver knows no time-out."""
+    """Calls getaddrinfo. A host name is resolved in a separate thread, because the resolver has no timeout."""
     host, port = address
     try:
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)

@@ -1,5 +1,4 @@
-"""The blocking form of an interactive transaction: each method is one of `Interactive`, run to its end in the caller's
-thread."""
+"""Provides the blocking interactive transaction, which runs the coroutines of `Interactive` in the caller's thread."""
 
 from __future__ import annotations
 
@@ -27,8 +26,7 @@ def _blocking(
 
 
 class Transaction:
-    """One interactive transaction; for one thread at a time. `with` begins it, and commits it at the end of the block
-    or rolls it back."""
+    """`with` begins the transaction, and commits or rolls back at the end. Use it from one thread at a time."""
 
     def __init__(self, interactive: Interactive) -> None:
         self._interactive = interactive
@@ -42,17 +40,17 @@ class Transaction:
 
     @property
     def id(self) -> str:
-        """ "" before it is begun."""
+        """Returns the id, which is empty before `begin`."""
         return self._interactive.id
 
     @property
     def begun(self) -> Begun | None:
-        """How long it lives; None before it is begun, and where another program began it."""
+        """Returns the time limits, or None before `begin` and if another program began the transaction."""
         return self._interactive.begun
 
     @property
     def reply(self) -> Reply | None:
-        """What `commit` gave; None before."""
+        """Returns the result of `commit`, or None before it."""
         return self._interactive.reply
 
     begin = _blocking(Interactive.begin)

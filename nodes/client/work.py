@@ -1,13 +1,10 @@
-"""Lets one thread stop what another one asks of the store.
+"""Lets one thread cancel the client calls of another.
 
-A thread that works `with` a `Work` can be stopped by `cancel`, from any thread. Whatever the client waits for in it
-then ends at once with `Cancelled`, and so does all that it would wait for later. The connection in use is closed,
-which tells the node that nobody wants the answer any more. Nothing is fenced or tried again: what became of the request
-can be asked by its id or its key, as after any lost answer.
+Inside `with Work()`, `cancel` makes the client's current wait and all later ones raise `Cancelled`. The connection in
+use is closed, so the node learns that the answer is no longer wanted. Nothing is fenced or retried: look up the outcome
+by id or key, as after any lost answer.
 
-`Cancelled` is no `Exception`, like its counterpart in asyncio: code that handles errors does not take it for one.
-
-*Invariant*: a socket is only interrupted while its own thread waits for it, never after it was given back.
+*Invariant*: a socket is interrupted only while its thread waits on it, never after it has returned to the pool.
 """
 
 from __future__ import annotations
@@ -20,11 +17,11 @@ T = TypeVar("T")
 
 
 class Cancelled(BaseException):
-    """Raised in the thread whose work was cancelled."""
+    """This thread's work was cancelled. Like asyncio's CancelledError, it passes through `except Exception`."""
 
 
 class Work:
-    """What one thread does until the end of its `with` block; used once."""
+    """Covers the calls that one thread makes in one `with` block."""
 
     def __init__(self) -> None:
         self.is_cancelled = False
@@ -39,7 +36,7 @@ class Work:
         _current.work = None
 
     def cancel(self) -> None:
-        """From any thread, at any time, as often as one likes."""
+        """Cancels the work. Any thread may call it, at any time and repeatedly."""
         with self._lock:
             self.is_cancelled = True
             if self._interrupt is not None:
@@ -60,7 +57,7 @@ class Work:
 
 
 class _Current(threading.local):
-    """The work of each thread; None where nobody may cancel it."""
+    """Holds each thread's work, or None if the thread cannot be cancelled."""
 
     work: Work | None = None
 
@@ -69,14 +66,13 @@ _current = _Current()
 
 
 def refuse_cancelled() -> None:
-    """Cancelled if this thread's work is; to be called before something is sent."""
+    """Raises Cancelled if this thread's work was cancelled. Call it before sending anything."""
     work = _current.work
     if work is not None and work.is_cancelled:
         raise Cancelled
 
 
 def interruptible(wait: Callable[[], T], interrupt: Callable[[], object]) -> T:
-    """What `wait()` returns. `interrupt()` makes it end early, and is called from another thread. Cancelled if this
-    thread's work is."""
+    """Returns `wait()`, or raises Cancelled. The cancelling thread calls `interrupt()` to end the wait early."""
     work = _current.work
     return wait() if work is None else work.wait(wait, interrupt)

@@ -90,7 +90,7 @@ def test_what_is_not_begun_or_begun_twice_is_refused(node: MakeNode, play: Play)
         with pytest.raises(BadRequest, match="not begun"):
             await txn.execute("SELECT 1")
         await txn.begin()
-        with pytest.raises(BadRequest, match="begun already"):
+        with pytest.raises(BadRequest, match="already begun"):
             await txn.begin()
 
     play([node(1)], scene)

@@ -38,7 +38,7 @@ def test_a_holder_that_is_not_reached_is_given_up_after_a_while(node: MakeNode, 
 
     async def scene(cluster: Any) -> None:
         async with cluster.transaction(timeout=60.0) as txn:
-            with pytest.raises(Unavailable, match="not reached"):
+            with pytest.raises(Unavailable, match="cannot be reached"):
                 await txn.execute("UPDATE")
             with pytest.raises(BadRequest, match="roll it back"):
                 await txn.execute("UPDATE")

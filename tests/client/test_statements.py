@@ -71,7 +71,9 @@ def nested(depth: int) -> list[Any]:
 def test_a_parameter_that_is_no_value_is_refused(node: MakeNode, client: MakeClient, value: Any) -> None:
     n1 = node(1)
     for params, name in (([1, value], "2"), ({"b": value}, "b")):
-        with pytest.raises(BadRequest, match=f"parameter {name} is no value: .* a {type(value).__name__}") as refused:
+        with pytest.raises(
+            BadRequest, match=f"parameter {name} has an unsupported type: .* a {type(value).__name__}"
+        ) as refused:
             client(n1).execute("SELECT $2::text", params, idempotency_key=UUID(int=1))
         assert refused.value.info.sqlstate == "22P02"
     assert n1.connections == 0

@@ -14,7 +14,7 @@ NAMES = ["a", "b", "c", "d", "e"]
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "TABLES_A_QUESTION", 2)
+    monkeypatch.setattr(calls, "TABLES_PER_PAGE", 2)
 
 
 def test_all_tables_come_over_several_questions(node: MakeNode, client: MakeClient) -> None:

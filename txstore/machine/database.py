@@ -49,7 +49,7 @@ def write_ahead() -> None:
             cursor.execute("PRAGMA journal_mode=WAL")
 
 
-def let_go() -> None:
+def close_connections() -> None:
     """Close this thread's connection, and the pool if there is one."""
     connection.close()
     if getattr(connection, "pool", None):

@@ -1,4 +1,4 @@
-"""The client for asyncio: the names of `nodes.client`, awaited."""
+"""Provides the API of `nodes.client` for asyncio."""
 
 from nodes.client import session
 from nodes.client.aio.cluster import Cluster as Cluster

@@ -1,11 +1,10 @@
-"""The awaited client: one object per event loop, shared by its tasks.
+"""Provides the asyncio client. The tasks of an event loop share one instance.
 
-A call that is cancelled ends at once, and its connection with it. What it asked may still happen: it is as after a lost
-answer whose id was never heard. Who cancels calls that write sends an idempotency key, or lets them end by their
-`timeout` instead, which always tells the outcome.
+A cancelled call ends at once and closes its connection. Its request may still happen, and the caller has no id for it.
+So give writes an idempotency key if you cancel them, or rely on their `timeout`, which always reports the outcome.
 
-It belongs to the loop that it is first used in. After that loop has ended, or in a forked child, it begins anew in the
-next one; while that loop lives, another one is refused (RuntimeError).
+The client belongs to the first loop that uses it, and raises RuntimeError in any other. After that loop has closed, or
+in a forked child, it starts afresh in the next loop.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from nodes.client.calls import Calls
 
 
 class Cluster(Calls):
-    """A client of one cluster, made by `connect`."""
+    """Talks to one cluster. Create it with `connect`."""
 
     _surroundings = Loop
 

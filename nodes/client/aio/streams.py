@@ -1,9 +1,7 @@
-"""The awaited form's surroundings: the running event loop and its transports.
+"""Implements `Surroundings` for the asyncio client, with the running event loop and its transports.
 
-A frame that was handed to the transport counts as sent: part of it may have left. Only what a transport is too full to
-take in time is thrown away whole with it, and was certainly not sent whole.
-
-*Left out*: which node, what is sent, what a loss means.
+A frame counts as sent once the transport has accepted it. If the transport stays full until the timeout, it is aborted
+with its buffer, so the frame was certainly not sent completely.
 """
 
 from __future__ import annotations
@@ -22,8 +20,6 @@ _PIECE_BYTES = 32 << 10
 
 
 class Loop(Surroundings):
-    """For clients whose callers are tasks of one loop."""
-
     def __init__(self) -> None:
         self._home: tuple[asyncio.AbstractEventLoop, int] | None = None  # the loop, and the process
 
@@ -48,23 +44,22 @@ class Loop(Surroundings):
         if self._home == (loop, process):
             return False
         if self._home[1] == process and not self._home[0].is_closed():
-            raise RuntimeError("this client belongs to another event loop, which still lives: give each loop its own")
+            raise RuntimeError("this client belongs to another event loop, which is still open: give each loop its own")
         self._home = (loop, process)
         return True
 
 
 class Stream(asyncio.BufferedProtocol):
-    """One connected transport, used by one call at a time. It is read into a buffer that is made once: a new one of the
-    loop's size for each piece took a third of the time of a whole call."""
+    """Wraps one transport. It reuses its read buffer, because allocating one per read took a third of a call's time."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._buffer = memoryview(bytearray(_PIECE_BYTES))
         self._pieces: deque[bytes] = deque()
-        self._end: OSError | None = None  # it broke
-        self._has_ended = False  # the other side closed it, behind all of its bytes
+        self._end: OSError | None = None  # the error that broke the connection
+        self._has_ended = False  # the peer closed the stream cleanly
         self._is_full = False
-        self._is_late = False  # what is waited for did not come in time
+        self._is_late = False  # the current wait has timed out
         self._waiter: asyncio.Future[None] | None = None
 
     # -- for the client
@@ -89,15 +84,15 @@ class Stream(asyncio.BufferedProtocol):
         return b""
 
     def is_quiet(self) -> bool:
-        """The kernel is asked too: the loop may not have come to read what is there."""
+        """Also polls the kernel, because the loop may not have read the pending data yet."""
         return not (self._pieces or self._has_ended or self._transport.is_closing() or self._readable.poll(0))
 
     def close(self) -> None:
         self._transport.abort()
 
     def abandon(self) -> None:
-        """In a forked child the transport cannot be closed: its loop's selector is the parent's too. Its descriptor is
-        made to lead nowhere instead. A loop that was closed has no use for its transports, and drops them."""
+        """Points the descriptor at the null device. A forked child must not close the transport, because it shares the
+        selector with its parent. A closed loop drops its transports itself."""
         if not self._loop.is_closed() and not self._transport.is_closing():
             with open(os.devnull, "rb") as nowhere:
                 os.dup2(nowhere.fileno(), self._descriptor, inheritable=False)
@@ -142,7 +137,7 @@ class Stream(asyncio.BufferedProtocol):
         self._wake()
 
     async def _until(self, condition: Callable[[], bool], seconds: float) -> None:
-        """TimeoutError if the condition does not hold within the seconds."""
+        """Waits for the condition. Raises TimeoutError after `seconds`."""
         if condition():
             return
         self._is_late = False
@@ -159,8 +154,6 @@ class Stream(asyncio.BufferedProtocol):
 
 
 class AwaitedTurn:
-    """A future that is done when the turn comes."""
-
     def __init__(self) -> None:
         self._called: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

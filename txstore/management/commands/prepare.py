@@ -26,4 +26,4 @@ class Command(BaseCommand):
         users = get_user_model().objects
         if not users.filter(username="admin").exists():
             users.create_superuser("admin", password=settings.HOME.admin_password())
-        database.let_go()
+        database.close_connections()
