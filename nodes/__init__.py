@@ -1,4 +1,4 @@
-"""The store: symmetric node processes that hold sharded, replicated data. Never imports Django."""
+"""The store consists of identical node processes that hold sharded, replicated data. It never imports Django."""
 
 from nodes.compiled import search_path
 

@@ -1,7 +1,7 @@
-"""`python -m nodes serve`: one node, until SIGTERM. `python -m nodes check`: does the node of this configuration serve?
+"""`python -m nodes serve` runs one node until SIGTERM. `python -m nodes check` tests whether that node is serving.
 
-Both take the configuration from `--config FILE`, or without it from the environment. `check` asks the node at the
-address that others find it at, prints one line and ends with 0 if it takes part in a founded cluster, else with 1.
+Both read `--config FILE`, or else the environment. `check` contacts the node at its address in [nodes] and prints one
+line. It exits with 0 if the node is part of a founded cluster, and with 1 otherwise.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from nodes.runtime.config import Config, ConfigError, from_environment, load
 from nodes.version import VERSION
 
 CHECK_S = 3.0
-NICENESS = 3  # of a node: beside others that want the same processor it gets half as much as they
+NICENESS = 3  # a node gets half the CPU share of a normal process that competes with it
 
 
 def main() -> int:
@@ -29,7 +29,7 @@ def main() -> int:
     for name, words in (("serve", "run one node in the foreground"), ("check", "ask a running node whether it serves")):
         command = commands.add_parser(name, help=words)
         command.add_argument("--config", type=Path, help="the node's config.toml (default: the environment)")
-    commands.choices["serve"].add_argument("--pid-file", type=Path, help="to hold this process's id while it runs")
+    commands.choices["serve"].add_argument("--pid-file", type=Path, help="write the process id to this file")
     arguments = parser.parse_args()
     try:
         config = load(arguments.config) if arguments.config else from_environment(os.environ)
@@ -44,7 +44,7 @@ def main() -> int:
 
 @contextmanager
 def named_in(pid_file: Path) -> Iterator[None]:
-    """The file has this process's id meanwhile, unless another process has written its own."""
+    """Writes the pid file, and removes it afterwards unless another process has overwritten it."""
     own = f"{os.getpid()}\n"
     pid_file.write_text(own)
     try:
@@ -56,24 +56,26 @@ def named_in(pid_file: Path) -> Iterator[None]:
 
 
 def serve(config: Config) -> int:
-    """Run the node; the exit status."""
+    """Runs the node and returns the exit status."""
     from nodes.network import listener
     from nodes.runtime import process
 
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s")
     code = "compiled" if compiled.is_running() else "interpreted"
     logging.info("n%d runs %s code of txstore %s", config.node, code, VERSION)
-    _interrupt_nobody()
+    _lower_priority()
     listener.allow_most_descriptors()
     return process.serve(config)
 
 
-def _interrupt_nobody() -> None:
-    """On a busy machine: when something comes for this node, whoever has the processor goes on; what comes meanwhile is
-    carried out in one turn, with one sync. And a web server, whose threads wait for one lock, goes a little before.
-    Measured on two processors with three nodes, a web server and 16 clients: a transfer takes 8 % less of the nodes'
-    CPU, and 4 % more of them are done with NICENESS; through the native client as many."""
-    with suppress(OSError):  # a container may forbid this, and the next
+def _lower_priority() -> None:
+    """Stops the node from preempting other processes. On a busy machine it then handles more messages per turn and per
+    sync, and a web server, whose threads share the GIL, runs first.
+
+    Measured on two CPUs with three nodes, a web server and 16 clients: a transfer takes 8 % less node CPU. NICENESS
+    raises throughput by 4 % through the web server, and leaves it unchanged through the native client.
+    """
+    with suppress(OSError):  # a container may forbid both calls
         os.nice(NICENESS)
     if hasattr(os, "SCHED_BATCH"):
         with suppress(OSError):
@@ -81,7 +83,7 @@ def _interrupt_nobody() -> None:
 
 
 def check(config: Config) -> int:
-    """Ask the node, without loading what a node is made of: this is run every few seconds."""
+    """Asks the node for its status. This runs every few seconds, so it avoids importing the node's own modules."""
     from nodes.client import Cluster
     from nodes.errors import StoreError
     from nodes.wire.credentials import CLIENT

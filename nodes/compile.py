@@ -1,7 +1,7 @@
-"""`make compiled`: a copy of the nodes' package whose busiest modules are machine code; `nodes/compiled.py` finds it.
+"""Implements `make compiled`: copies this package and compiles its busiest modules with mypyc (see `compiled.py`).
 
-mypyc translates them as they are. What it cannot translate stays as it is: modules whose classes have keywords, such as
-the messages, which msgspec has in C already. A copy that an earlier version left is deleted.
+mypyc cannot compile classes with keyword arguments, so their modules stay interpreted. These include the messages,
+which msgspec already handles in C. Copies from earlier versions are deleted.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ BUSIEST = (
     "storage",
     "wire",
 )
-# gcc reads the indentation of 60 MB of generated C for the first of these warnings, at the cost of half its time. What
-# no other library sees is called directly, or becomes part of who calls it: 5 % more transfers.
+# The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or
+# inlined, which gives 5 % more transfers.
 FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-semantic-interposition", "-fno-plt"]
 
 
@@ -54,7 +54,7 @@ def main() -> int:
         compiled.ROOM.mkdir(parents=True, exist_ok=True)
         with Path(f"{compiled.ROOM}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if not place.is_dir():  # else another one has just done it
+            if not place.is_dir():  # another process may have just built it
                 _make(place)
     print(f"Nodes that are started from now on run compiled, from {place}")
     return 0
@@ -80,13 +80,13 @@ def _lacks() -> str | None:
 
 
 def _compile(room: Path) -> None:
-    """Extensions beside the modules that they stand for."""
+    """Builds the extension modules next to their sources."""
     from mypyc.build import mypycify
     from setuptools import setup
 
     os.chdir(room)
     modules = sorted(_modules(), key=lambda module: module.parent)
-    # One library for each directory, so that they are compiled side by side.
+    # Each directory becomes one library, so that they compile in parallel.
     folders = groupby(modules, lambda module: module.parent)
     libraries: list[tuple[list[str], str | None]] = [
         ([str(module) for module in group], f"nodes.{folder.name}") for folder, group in folders
@@ -94,7 +94,7 @@ def _compile(room: Path) -> None:
     options = ["--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
     said = io.StringIO()
     try:
-        with redirect_stdout(said):  # much of it, and nothing that matters if all is well
+        with redirect_stdout(said):  # the output is long, and matters only after a failure
             extensions = mypycify(
                 [*options, *map(str, modules)], opt_level="1", debug_level="0", separate=libraries, target_dir="c"
             )
@@ -103,7 +103,7 @@ def _compile(room: Path) -> None:
         raise
     for extension in extensions:
         extension.extra_compile_args += FLAGS
-        for source in extension.sources:  # else two compilers side by side may both want to make a directory
+        for source in extension.sources:  # parallel compilers would race to create these directories
             Path("objects", source).parent.mkdir(parents=True, exist_ok=True)
     command = ["--quiet", "build_ext", "--inplace", "--build-temp", "objects", "--parallel", str(os.cpu_count())]
     setup(name="nodes", packages=[], ext_modules=extensions, script_args=command)
@@ -116,19 +116,19 @@ def _modules() -> list[Path]:
 
 
 def _has_keywords(module: Path) -> bool:
-    """mypyc would build such classes without them."""
+    """Detects class keyword arguments, which mypyc would drop."""
     return any(isinstance(node, ast.ClassDef) and node.keywords for node in ast.walk(ast.parse(module.read_text())))
 
 
 def _with_constants(source: str) -> str:
-    """What a module assigns by itself, mypyc is told to be final: then it is no look-up in a dictionary."""
+    """Marks module-level assignments as Final, so that mypyc avoids a dictionary lookup for them."""
     lines = source.splitlines()
     for node in ast.parse(source).body:
         at = node.lineno - 1
         match node:
             case ast.ImportFrom("__future__"):
                 lines[at] += "; from typing import Final"
-            case ast.Assign([ast.Name(name)]) if name in (name.upper(), name.lower()) and len(name) > 1:  # no type
+            case ast.Assign([ast.Name(name)]) if name in (name.upper(), name.lower()) and len(name) > 1:  # not an alias
                 lines[at] = lines[at].replace(name, f"{name}: Final", 1)
             case ast.Assign([ast.Tuple(names)], ast.Tuple(values)):
                 lines[at] = _finals(names, map(ast.unparse, values))

@@ -1,8 +1,7 @@
-"""Which code of this package runs: what stands here, or the copy that `make compiled` made of it.
+"""Chooses between this package's sources and the copy that `make compiled` built from them.
 
-In the copy the modules that every transaction passes through are machine code. It lies in a directory named by a hash
-of all it was made from, so it is never taken for other sources than these, nor by another Python: then what stands here
-runs, only slower. It does so too where TXSTORE_INTERPRETED is set, as debuggers and most tests want it.
+The copy's directory is named by a hash of the sources and the Python version, so an outdated copy is never used. The
+slower sources run if no copy matches, or if TXSTORE_INTERPRETED is set, which debuggers and most tests need.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ INTERPRETED = "TXSTORE_INTERPRETED"
 
 
 def place() -> Path:
-    """Of the copy that is made from these sources by this Python, whether it is there or not."""
+    """Returns the directory of the copy for these sources and this Python. It may not exist."""
     made_from = hashlib.sha256(str(sysconfig.get_config_var("EXT_SUFFIX")).encode())
     for source in sorted(HERE.rglob("*.py")):
         made_from.update(f"\0{source.relative_to(HERE)}\0".encode())
@@ -27,22 +26,21 @@ def place() -> Path:
 
 
 def is_running() -> bool:
-    """Does this process run the copy?"""
+    """Returns whether this process runs the compiled copy."""
     import nodes
 
     return list(nodes.__path__) != [str(HERE)]
 
 
 def leave_aside() -> None:
-    """For a process that puts functions of its own in the place of others, which machine code does not notice: it runs
-    what stands here. To be called before anything else of this package is imported."""
+    """Selects the sources, because compiled code ignores monkey patches. Call it before any other import of `nodes`."""
     import nodes
 
     nodes.__path__ = [str(HERE)]
 
 
 def search_path(usual: list[str]) -> list[str]:
-    """Where the modules of this package are looked for."""
+    """Returns the package's `__path__`."""
     if os.environ.get(INTERPRETED) or not ROOM.is_dir():
         return usual
     copy = place()

@@ -1,36 +1,36 @@
-"""The constants of the store that a configuration may set (docs/operations.md); docs/operations.md has the table.
+"""Defines the limits and times that a configuration may set (docs/operations.md).
 
-They reach the state machines as `host.constants`. All nodes of a cluster should have the same: nothing is wrong when
-they differ, but what is kept for how long then depends on who leads.
+State machines read them as `host.constants`. All nodes should use the same values. Different values are safe, but
+retention then depends on which node leads.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-MAX_CHUNK_BYTES = 8 << 20  # four of them are under way at once, each in a frame of its own
+MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own frame
 
 
 class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Times in milliseconds of oracle time, sizes in entries and bytes."""
+    """Times are in milliseconds of oracle time."""
 
-    history_kept_ms: int = 600_000  # superseded versions, for snapshots of the past
-    outcomes_kept_ms: int = 3_600_000  # outcomes and keys at their home
-    txn_age_max_ms: int = 300_000  # a transaction's id is known at each of its shards for so long
-    interactive_idle_ms: int = 30_000  # an interactive transaction in which nothing is asked for so long is rolled back
-    watermark_every_ms: int = 10_000  # at least so much lies between two moves of a group's watermarks
-    compact_entries: int = 5_000  # a log that holds so many applied entries is compacted
-    compact_bytes: int = 4 << 20  # or so many bytes of them
-    kept_entries: int = 1_000  # of which so many stay for replicas that are a little behind
-    light_bytes: int = 50_000  # a log that holds less is written anew to let journal segments go
-    segment_bytes: int = 4 << 20  # of the journal
-    journal_segments: int = 8  # so many complete ones may lie there before every log is compacted to let them go
-    chunk_bytes: int = 256 << 10  # of a store on its way to a replica that the log cannot help any more
-    rebalance_after_ms: int = 5_000  # the preferred leader of a group gets it back when it is near again for so long
+    history_kept_ms: int = 600_000  # old row versions are kept this long, for reads of the past
+    outcomes_kept_ms: int = 3_600_000  # a home keeps outcomes and keys this long
+    txn_age_max_ms: int = 300_000  # a shard remembers a transaction's id this long
+    interactive_idle_ms: int = 30_000  # an interactive transaction is rolled back after this much idle time
+    watermark_every_ms: int = 10_000  # a group advances its watermarks at most this often
+    compact_entries: int = 5_000  # a log is compacted when it holds this many applied entries
+    compact_bytes: int = 4 << 20  # or when they take this many bytes
+    kept_entries: int = 1_000  # compaction keeps this many entries for replicas that lag a little
+    light_bytes: int = 50_000  # a smaller log is rewritten so that old journal segments can be deleted
+    segment_bytes: int = 4 << 20  # the size of a journal segment
+    journal_segments: int = 8  # with more full segments than this, every log is compacted to free them
+    chunk_bytes: int = 256 << 10  # a store is sent in chunks of this size to a replica that is too far behind
+    rebalance_after_ms: int = 5_000  # a preferred leader takes its group back after keeping up for this long
 
     @property
     def interactive_lives_ms(self) -> int:
-        """So old may an interactive transaction become: its home is not to have forgotten its time at the end."""
+        """Limits the age of an interactive transaction, so that its home still remembers that period when it ends."""
         return min(self.txn_age_max_ms, self.outcomes_kept_ms // 2)
 
     def __post_init__(self) -> None:

@@ -1,15 +1,15 @@
-"""One error tree. Each error has a stable `code`, an `outcome` and says whether a retry can help.
+"""Defines the error tree. Each error has a stable `code`, an `outcome` and says whether a retry can help.
 
     StoreError
     ├── BadRequest        400  the request's fault; nothing happened          (sqlstate says what)
     ├── Conflict          409  aborted: conflict, wounded, constraint, expectation
-    ├── LockNotAvailable  409  a row is locked, and NOWAIT was said; nothing happened
+    ├── LockNotAvailable  409  a statement with NOWAIT met a locked row; nothing happened
     ├── SnapshotTooOld    409  a read below the horizon: that history is gone
-    ├── Forbidden         403  what is another user's, or takes a permission; nothing happened
+    ├── Forbidden         403  it belongs to another user, or needs a permission; nothing happened
     ├── NotFound          404  no such transaction
-    ├── TooLarge          413  over a bound
+    ├── TooLarge          413  a size limit was exceeded
     ├── KeyReused         422  the client key belongs to another request
-    ├── TooManyRequests   429  the user has as much under way as one may; nothing happened
+    ├── TooManyRequests   429  the user has reached a limit on concurrent work; nothing happened
     ├── Unavailable       503  no quorum, overloaded; certainly did not happen; retryable
     ├── OutcomeUnknown    504  it may have happened: ask by `transaction`
     └── ResultsLost            it happened, its rows were lost (Python client only)
@@ -32,22 +32,21 @@ HAPPENED = "happened"
 DID_NOT_HAPPEN = "did_not_happen"
 UNKNOWN = "unknown"
 
-MOST_CHARACTERS = 1_000  # of an error's words
+MOST_CHARACTERS = 1_000  # longer error messages are shortened
 
 PASSING = (
     errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EPERM, errno.EACCES,
     errno.EMFILE, errno.ENFILE, errno.ENOMEM,
 )  # fmt: skip
-"""What the system says when a disk is full or must not be written, or when it has no descriptor left. The same call
-succeeds when somebody has changed that, so nothing needs to end because of it."""
-TIME_UP = "timed_out"  # the cause of a conflict: it waited for a lock until its time was nearly up
+"""These errors mean a full or unwritable disk, or a lack of descriptors or memory. The same call succeeds once the
+cause is fixed, so the process can keep running."""
+TIME_UP = "timed_out"  # the cause of a conflict in which a transaction waited for a lock until near its deadline
 
 
 class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):
-    """What an aborted transaction lost to, and where: `transaction` in text form ("": none), `table` and `key`, the
-    values of its primary key: all of them for a row, the first ones for all rows that have these, none for all of it.
-    `waited_ms`: how long the aborted one had waited for locks on that shard. `cause`: wounded, timed_out,
-    table_changed or not_available. `help`: what would help, in words."""
+    """Describes a lost conflict. `transaction` is the winner's id, or "". `key` has the primary key values of a row, a
+    prefix of them for a range, or none for the whole `table`. `waited_ms` is the loser's lock wait on that shard.
+    `cause` is wounded, timed_out, table_changed or not_available. `help` is advice for the user."""
 
     transaction: str = ""
     table: str = ""
@@ -58,7 +57,7 @@ class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ErrorInfo(msgspec.Struct, array_like=True):
-    """The wire form of a StoreError. `transaction`: the id in text form or ""; `statement` counts from 0, -1: none."""
+    """Carries a StoreError over the wire. `transaction` is an id or "", and `statement` an index from 0, or -1."""
 
     code: str
     message: str
@@ -72,13 +71,13 @@ class ErrorInfo(msgspec.Struct, array_like=True):
 
 
 def shortened(message: str) -> str:
-    """Words that quote a value may be as long as that; they are kept by every node that hears of them."""
+    """Cuts the middle out of a long message. A message may quote a huge value, and several nodes keep a copy."""
     left_out = len(message) - MOST_CHARACTERS
     return message if left_out <= 0 else f"{message[: MOST_CHARACTERS - 200]} … {left_out} more … {message[-200:]}"
 
 
 class StoreError(Exception):
-    """Base of all errors a caller can meet; `info` holds everything that is told."""
+    """Every error that a caller can get derives from this class. `info` holds the details."""
 
     status: ClassVar[int] = 500
     code: ClassVar[str] = "internal"
@@ -94,32 +93,32 @@ class StoreError(Exception):
 
     @staticmethod
     def of(info: ErrorInfo) -> StoreError:
-        """The error object that `info` describes (any code: unknown ones become StoreError)."""
+        """Rebuilds the error that `info` describes. An unknown code gives a plain StoreError."""
         error = _CLASS_OF_CODE.get(info.code, StoreError)(info.message)
         error.info = info
         return error
 
 
 class BadRequest(StoreError):
-    """Wrong SQL, types, parameters or form. Nothing happened; the same request will fail again."""
+    """The request has invalid SQL, types, parameters or structure. Nothing happened, and a retry will fail too."""
 
     status, code = 400, "bad_request"
 
 
 class NotSupported(BadRequest):
-    """SQL that PostgreSQL answers and this store does not (yet): refused by name, never answered differently."""
+    """PostgreSQL supports this SQL, but this store does not. The message names the missing feature."""
 
     code, sqlstate = "not_supported", "0A000"
 
 
 class Conflict(StoreError):
-    """Lost to another transaction (wound, lock time-out); a retry can help."""
+    """The transaction was wounded by another, or timed out waiting for its lock. A retry can help."""
 
     status, code, sqlstate, retryable = 409, "conflict", "40001", True
 
 
 class ConstraintViolation(StoreError):
-    """PRIMARY KEY (23505), NOT NULL (23502), CHECK (23514)."""
+    """A row violates a PRIMARY KEY (23505), NOT NULL (23502) or CHECK (23514) constraint."""
 
     status, code, sqlstate = 409, "constraint", "23000"
 
@@ -135,32 +134,31 @@ class ExpectationFailed(StoreError):
 
 
 class TransactionAborted(StoreError):
-    """Aborted. By a fence: for good, and never retried. Else, as by its home while it was in doubt: `retryable`."""
+    """The transaction was aborted. A fence is final, but an abort by its home while in doubt is `retryable`."""
 
     status, code, sqlstate = 409, "aborted", "40000"
 
 
 class LockNotAvailable(StoreError):
-    """A statement with NOWAIT met a lock of another transaction. It did not happen. Whoever says NOWAIT decides alone
-    whether to try again."""
+    """A statement with NOWAIT met another transaction's lock and did not happen. The client never retries it."""
 
     status, code, sqlstate = 409, "lock_not_available", "55P03"
 
 
 class SnapshotTooOld(StoreError):
-    """A read of the past below the horizon of what is kept. Nothing was changed; read at a later time."""
+    """The requested time is older than the retained history. Nothing was changed; read at a later time."""
 
     status, code, sqlstate = 409, "snapshot_too_old", "72000"
 
 
 class Forbidden(StoreError):
-    """The user may not do this, as with a transaction of another user. Nothing happened."""
+    """The user may not do this, for example because another user owns the transaction. Nothing happened."""
 
     status, code, sqlstate = 403, "forbidden", "42501"
 
 
 class NotFound(StoreError):
-    """A foreign id, an unknown path."""
+    """The named object does not exist, such as an unknown path or an id from another cluster."""
 
     status, code = 404, "not_found"
 
@@ -178,8 +176,8 @@ class KeyReused(StoreError):
 
 
 class TooManyRequests(StoreError):
-    """The user has as much under way as one user may, so that others are served, too. Nothing happened; wait for
-    `info.detail["retry_after_s"]` seconds, or end something."""
+    """The user has reached a limit that protects other users. Nothing happened. Wait for `info.detail["retry_after_s"]`
+    seconds, or end other work."""
 
     status, code, sqlstate, retryable = 429, "too_many_requests", "53400", True
 
@@ -188,13 +186,13 @@ class TooManyRequests(StoreError):
 
 
 class Unavailable(StoreError):
-    """No quorum, overloaded, no leader by the deadline: certainly did not happen."""
+    """The cluster had no quorum, leader or capacity by the deadline. The request certainly did not happen."""
 
     status, code, sqlstate, retryable = 503, "unavailable", "57P03", True
 
 
 class OutcomeUnknown(StoreError):
-    """The answer was lost after it might have been committed: ask for the fate of `info.transaction`."""
+    """The answer was lost, and the transaction may have committed. Ask for the fate of `info.transaction`."""
 
     status, code, sqlstate, outcome = 504, "outcome_unknown", "08007", UNKNOWN
 
@@ -206,7 +204,7 @@ class ResultsLost(StoreError):
 
 
 class AuthenticationFailed(StoreError):
-    """The cluster secret was not proved."""
+    """One side of a connection could not prove that it has the secret."""
 
     status, code, sqlstate = 401, "unauthenticated", "28000"
 
@@ -216,15 +214,16 @@ class Corrupt(Exception):
 
 
 def fault(error: Exception) -> StoreError:
-    """What a client is told when its statement has met a fault of ours. That must end no node: the client, or another
-    one, would send the same to the next, and so end them all. The log has the trace."""
-    _log.error("a statement met a fault of this program: %r", error, exc_info=error)
-    words = f"this statement meets a fault of the store ({type(error).__name__}), which the node's log describes"
+    """Logs a bug that a statement triggered, and returns the client's error. The node must survive, because clients
+    would send the same statement to the next node and crash them all."""
+    _log.error("a statement triggered a bug: %r", error, exc_info=error)
+    words = f"this statement triggers a bug in the store ({type(error).__name__}), which the node's log describes"
     return StoreError(f"{words}; nothing happened", sqlstate="XX000")
 
 
 class SyncFailed(OSError):
-    """What was written may be lost, and a second sync would not tell. The process ends; the next one writes it anew."""
+    """Written data may be lost, and a second sync would not reveal it. The process exits, and rewrites it on
+    restart."""
 
 
 class ReplicaStopped(Exception):

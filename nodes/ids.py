@@ -1,16 +1,15 @@
-"""Names of things: nodes, groups and transactions.
+"""Names nodes, groups and transactions.
 
-A node is a small positive number (`1` is shown as `n1`). A group is named `c1`..`c9` (coordinator) or `s0`..`s999`
-(shard). A transaction id is 25 bytes, minted by a gateway for every *attempt* (docs/architecture/7-node.md):
+A node is a small positive number (`1` is shown as `n1`). A group is `c1`..`c9` (coordinator) or `s0`..`s999` (shard). A
+gateway mints a transaction id of 25 bytes for every *attempt* (docs/architecture/7-node.md):
 
     time 8 | node 1 | boot 3 | counter 5 | owner 3 | home 2 | cluster 3        all big-endian
 
-`time` is oracle time, `home` the one group that can commit the attempt and keeps its outcome. `owner` is the user who
-began the transaction, so every node can tell whose it is without asking: 0 is a program that holds the cluster secret.
-The *age* of a transaction is the first 20 bytes of its first attempt's id: bytes compare as ages do, and no two are
-equal.
+`time` is oracle time. `home` is the one group that can commit the attempt and keeps its outcome. `owner` is the user
+who began it, or 0 for a program with the cluster secret. A transaction's *age* is derived from the first 20 bytes of
+its first id (nodes/core/txn/ages.py), so ages are unique and compare as bytes.
 
-*Invariants*: an id is never minted twice (boot is durable before first use); the home is read from the id.
+*Invariants*: an id is never minted twice, because `boot` is durable before its first use. The id determines the home.
 """
 
 from __future__ import annotations
@@ -32,27 +31,26 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 MAX_NODE = 255  # a node's number is one byte
-MAX_USER = (1 << 24) - 1  # and that of a user three
+MAX_USER = (1 << 24) - 1  # a user's number is three bytes
 
 
 def node_name(node: int) -> str:
-    """`1` -> `n1`."""
     return f"n{node}"
 
 
 @functools.cache
 def group_code(group: str) -> int:
-    """`c2` -> 0x8002, `s3` -> 3: the two bytes that name a home inside an id."""
+    """Encodes a home in the two bytes of an id: `c2` is 0x8002, and `s3` is 3."""
     return int(group[1:]) | (0x8000 if group[0] == "c" else 0)
 
 
 def group_name(code: int) -> str:
-    """The inverse of `group_code`."""
+    """Inverts `group_code`."""
     return f"c{code & 0x7FFF}" if code & 0x8000 else f"s{code}"
 
 
 def mint(time: int, node: int, boot: int, counter: int, home: str, cluster: bytes, owner: int = 0) -> bytes:
-    """One new id; `cluster` is the cluster id (its first 3 bytes are kept)."""
+    """Builds an id. It includes the first 3 bytes of the `cluster` id."""
     return (
         time.to_bytes(8, "big")
         + node.to_bytes(1, "big")
@@ -69,17 +67,16 @@ def time_of(txn: bytes) -> int:
 
 
 def node_of(txn: bytes) -> int:
-    """The node whose gateway minted it."""
+    """Returns the node whose gateway minted the id."""
     return txn[8]
 
 
 def owner_of(txn: bytes) -> int:
-    """The user who began it."""
     return int.from_bytes(txn[17:20], "big")
 
 
 def last_of(time: int) -> bytes:
-    """No id of that time, or of one before, is greater."""
+    """Returns an upper bound for all ids of that time or earlier."""
     return time.to_bytes(8, "big") + b"\xff" * (ID_BYTES - 8)
 
 
@@ -89,12 +86,12 @@ def home_of(txn: bytes) -> str:
 
 @functools.cache
 def _home(code: bytes) -> str:
-    """Asked for nine times in a transfer."""
+    """Caches the name, because one transfer needs it nine times."""
     return group_name(int.from_bytes(code, "big"))
 
 
 def key_home(key: bytes, coordinators: int) -> str:
-    """The coordinator group that keeps a client key: one of 1,024 partitions, which take turns over the groups."""
+    """Returns the coordinator group of a client key. Keys hash to 1,024 partitions, which are assigned round robin."""
     partition = int.from_bytes(hashlib.blake2b(key, digest_size=2).digest(), "big") % 1024
     return f"c{partition % coordinators + 1}"
 
@@ -104,12 +101,12 @@ def age_of(txn: bytes) -> bytes:
 
 
 def is_key(text: str) -> bool:
-    """Is it written like a client key rather than like an id?"""
+    """Returns whether the text looks like a client key rather than an id."""
     return len(text) == 36 and text.count("-") == 4
 
 
 def key_of(text: str) -> bytes:
-    """The 16 bytes of a client key; ValueError for what is no UUID in its usual form."""
+    """Returns the 16 bytes of a client key. Raises ValueError unless it is a UUID with dashes."""
     try:
         key = UUID(text)
     except ValueError:
@@ -120,36 +117,36 @@ def key_of(text: str) -> bytes:
 
 
 def kept_key(text: str, user: int) -> bytes:
-    """The 16 bytes under which the store keeps the client key of a user, so that each user has keys of its own. The
-    program itself, user 0, reaches the same record by the key that is written like these bytes."""
+    """Returns the stored form of a client key, hashed with the user so that users do not share keys. The keys of user 0
+    are stored unchanged, so the program can reach any user's record by its stored form."""
     key = key_of(text)
     return hashlib.blake2b(key, digest_size=16, salt=user.to_bytes(3, "big")).digest() if user else key
 
 
 def timestamp_at(time: datetime) -> int:
-    """The first oracle timestamp of the millisecond of an aware time; 0 before 1970."""
+    """Returns the first oracle timestamp in the millisecond of an aware time, or 0 before 1970."""
     return max(0, (time - _EPOCH) // timedelta(milliseconds=1)) << 16
 
 
 def time_at(ts: int) -> datetime:
-    """The end of the millisecond that an oracle timestamp names: what is drawn later than that is greater."""
+    """Returns the end of a timestamp's millisecond. All timestamps from that time on are greater."""
     return _EPOCH + timedelta(milliseconds=(ts >> 16) + 1) if ts else _EPOCH
 
 
 def belongs_to(txn: bytes, cluster: bytes) -> bool:
-    """Is it a well-formed id of this cluster?"""
+    """Returns whether the id is well formed and comes from this cluster."""
     return len(txn) == ID_BYTES and txn[22:25] == cluster[:3]
 
 
 def to_text(txn: bytes) -> str:
-    """`t` + 40 characters of lower-case base32. Every client is told one: Python's own function takes twice as long."""
+    """Returns `t` and 40 characters of lower-case base32. This is a hot path, and `base64` takes twice as long."""
     quanta = [int.from_bytes(txn[at : at + 5], "big") for at in range(0, ID_BYTES, 5)]
     pairs = [_PAIRS[quantum >> shift & 1023] for quantum in quanta for shift in (30, 20, 10, 0)]
     return "t" + "".join(pairs)
 
 
 def from_text(text: str) -> bytes:
-    """The inverse of `to_text`; ValueError for anything else."""
+    """Inverts `to_text`. Raises ValueError for malformed text."""
     if not _TEXT.fullmatch(text):
         raise ValueError("a transaction id is 't' and 40 characters of lower-case base32")
     return base64.b32decode(text[1:].upper())

@@ -1,4 +1,4 @@
-"""How results and their values look in JSON: the REST API shows them in this form, which docs/rest.md describes.
+"""Converts results and values to the JSON form of the REST API (docs/rest.md).
 
 A helper process of a node writes a large result as JSON text. The web server passes the text on as it is, so that it
 neither decodes nor encodes millions of values while its other callers wait.
@@ -18,12 +18,12 @@ from nodes.requests import Result, Value
 
 MAX_EXACT = 2**53
 LARGE_BYTES = 32 << 10
-"""A shorter text is not worth it. Nor is a longer one kept for a repeat of its request, which may come from a client
-that doesn't speak JSON (nodes/gateway/keyed.py)."""
+"""Only larger results are sent as JSON text. They are also too large to be kept under a client key, which matters
+because a repeat may come from a client that does not use JSON (nodes/gateway/keyed.py)."""
 
 
 def result_to_json(result: Result) -> Any:
-    """Of one statement: the names of its columns, its rows and its row count."""
+    """Returns a statement's column names, rows and row count."""
     if result.json:
         return msgspec.Raw(result.json)
     converters = [_OF_TYPE.get(column.type) for column in result.columns]
@@ -34,7 +34,7 @@ def result_to_json(result: Result) -> Any:
 
 
 def large_as_text(result: Result) -> Result:
-    """The same result, as JSON text if it is large."""
+    """Converts a large result to JSON text, and returns a small one unchanged."""
     text = msgspec.json.encode(result_to_json(result))
     return Result(json=text) if len(text) > LARGE_BYTES else result
 
@@ -46,13 +46,13 @@ def value_to_json(value: Value, type: str) -> Value:
 
 
 def untyped_to_json(value: Value) -> Value:
-    """A value whose SQL type follows from its Python type."""
+    """Converts a value whose SQL type follows from its Python type."""
     converter = _OF_PYTHON.get(type(value))
     return converter(value) if converter else value
 
 
 def time_to_json(time: datetime) -> str:
-    """ISO 8601 in UTC with microseconds."""
+    """Returns ISO 8601 in UTC, with microseconds."""
     return time.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
@@ -65,7 +65,7 @@ def _numeric_to_json(value: Value) -> Value:
 
 
 def _double_to_json(value: Value) -> Value:
-    """A number, or the word for what JSON has no number for."""
+    """Spells out NaN and the infinities, which JSON numbers cannot represent."""
     if value is None or math.isfinite(value):
         return value
     return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"

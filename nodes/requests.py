@@ -1,7 +1,6 @@
-"""What a client asks and what it is answered: the value types that Django, the client and the nodes share.
+"""Defines the requests and replies that Django, the client and the nodes share.
 
-Values are plain: int, float, str, bool, bytes, an aware datetime, None (docs/sql.md says which type gives which). Rows
-are lists of values, in column order.
+A value is an int, float, str, bool, bytes, aware datetime or None (docs/sql.md). A row lists values in column order.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ Value = Any
 Params = list[Value] | dict[str, Value]
 
 VALUES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
-"""What a parameter is when it is sent. `Value` cannot say so: of texts, bytes and times msgspec's unions take one."""
+"""A parameter has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
 
 MOST_STALENESS_MS = 3_600_000
 
@@ -24,10 +23,12 @@ ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED = "active", "undecided", "committ
 
 
 class Statement(msgspec.Struct, array_like=True):
-    """One SQL statement. `params` is a list (for `$1`, `?`) or a dict (for `:name`). `expect_rows` -1: not stated.
-    `from_json`: text may stand for bytes, in base64, and a large result comes as JSON text. `of_program`: the calling
-    program adds it to the request of a user. It may change tables that are kept for programs, and a repeat under the
-    same key may have another one."""
+    """`params` is a list for `$1` and `?`, or a dict for `:name`. `expect_rows` is -1 if any count is fine.
+
+    With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `of_program` marks a
+    statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
+    repeats under one key.
+    """
 
     sql: str
     params: Params = []
@@ -37,24 +38,19 @@ class Statement(msgspec.Struct, array_like=True):
 
 
 class Request(msgspec.Struct, array_like=True):
-    """A one-shot transaction. `read_only` None: read-only when all statements are SELECTs. `key`: a UUID as text, or
-    "": under one key a request happens at most once. `as_of` "": reads see now; else the past that it names: a
-    timestamp, "-5s", or a time in ISO 8601 (nodes/gateway/as_of.py). `max_staleness_ms` 0: reads see now;
-    else, of SELECTs alone, what they see may be so old, and replicas near by answer. `session_token` 0: none; else that
-    of a reply: what that one has seen and done is seen."""
+    """Describes a one-shot transaction."""
 
     statements: list[Statement]
     timeout_ms: int = 10_000
-    read_only: bool | None = None
-    key: str = ""
-    as_of: str = ""
-    max_staleness_ms: int = 0
-    session_token: int = 0
+    read_only: bool | None = None  # None means read-only if all statements are SELECTs
+    key: str = ""  # a UUID; a request happens at most once per key
+    as_of: str = ""  # reads the past at a timestamp, "-5s", or an ISO 8601 time (nodes/gateway/as_of.py)
+    max_staleness_ms: int = 0  # lets a request of SELECTs see data this old, so that nearby replicas can answer
+    session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
 
 
 class Begun(msgspec.Struct, array_like=True, frozen=True):
-    """An interactive transaction is open. It is rolled back when nothing is asked in it for `idle_ms` milliseconds, and
-    `lives_ms` after its beginning."""
+    """Describes an open transaction. It is rolled back after `idle_ms` without a call, or `lives_ms` after it began."""
 
     id: str
     idle_ms: int
@@ -62,15 +58,15 @@ class Begun(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
-    """A column of a result: its name and SQL type, by the names of docs/sql.md."""
+    """Describes a result column. `type` is an SQL type, named as in docs/sql.md."""
 
     name: str
     type: str
 
 
 class Result(msgspec.Struct, array_like=True):
-    """What one statement gave. `row_count`: rows returned by a SELECT, rows changed by anything else. `json`: all of
-    this as text (nodes/json_values.py), and the other fields are empty; only of a statement `from_json`."""
+    """Holds one statement's result. `row_count` counts the rows that a SELECT returned or another statement changed.
+    For a statement `from_json`, `json` may hold the whole result instead of the other fields (nodes/json_values.py)."""
 
     columns: list[Column] = []
     rows: list[list[Value]] = []
@@ -79,14 +75,14 @@ class Result(msgspec.Struct, array_like=True):
 
 
 Results = Any
-"""A list of `Result`, or that as a `msgspec.Raw`, which a helper process has encoded: a message takes either."""
+"""A message accepts a list of `Result`, or the same list as a `msgspec.Raw` that a helper process has encoded."""
 
 
 class Reply(msgspec.Struct, array_like=True):
-    """A committed (or read-only) request: `id` in text form, timestamps as integers (0: none was drawn).
+    """Answers a committed or read-only request. A timestamp is 0 if none was drawn.
 
-    `results_lost`: it is known to have committed, but the answer was lost on the way: `results` and `shards` are empty.
-    `repeated`: an earlier request with the same key was committed; this is its reply, perhaps without its results.
+    With `results_lost`, the request committed but its answer was lost, so `results` and `shards` are empty. With
+    `repeated`, this is the reply of an earlier request under the same key, possibly without its results.
     """
 
     id: str
@@ -101,14 +97,16 @@ class Reply(msgspec.Struct, array_like=True):
 
     @property
     def session_token(self) -> int:
-        """A request with it sees all that this one has seen and done; 0: nothing."""
+        """A request with this token sees everything that this one read or wrote. A token of 0 has no effect."""
         return max(self.commit_ts, self.ts)
 
 
 class Fate(msgspec.Struct, array_like=True):
-    """What became of a transaction id or a client key: `state` ACTIVE..EXPIRED, `outcome` as in nodes.errors.
-    `transaction`: the id that was committed under a key. `known_since`: an answer without a record holds for what was
-    first sent after this oracle timestamp."""
+    """Reports the `state` (ACTIVE..EXPIRED) and `outcome` (nodes.errors) of a transaction id or client key.
+
+    `transaction` is the id that committed under a key. A missing record is conclusive only for requests that were first
+    sent after the oracle timestamp `known_since`.
+    """
 
     id: str
     state: str
@@ -120,9 +118,9 @@ class Fate(msgspec.Struct, array_like=True):
 
 
 class Commits(msgspec.Struct, array_like=True):
-    """One page of a home's commits: `ids` by commit timestamp. A page may be empty although more follow; `next` is the
-    cursor of the next page, or "" after the last. The home has forgotten transactions that began at or before the
-    timestamp `known_since`."""
+    """Holds one page of a home's commits, as `ids` by commit timestamp. A page may be empty although more follow;
+    `next` is the cursor of the next page, or "" after the last. The home has forgotten transactions that began at or
+    before the timestamp `known_since`."""
 
     ids: dict[int, str]
     next: str = ""
@@ -130,8 +128,7 @@ class Commits(msgspec.Struct, array_like=True):
 
 
 class TableColumn(msgspec.Struct, array_like=True, frozen=True):
-    """A column of a table. If `has_default`, a new row takes the value `default`; with `default_is_now` the time of its
-    transaction."""
+    """If `has_default`, a new row gets `default`, or its transaction's time if `default_is_now`."""
 
     name: str
     type: str
@@ -142,8 +139,7 @@ class TableColumn(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Table(msgspec.Struct, array_like=True, frozen=True):
-    """A table as the catalog has it: `version` rises with its definition, keys are names of columns in the key's
-    order, `checks` are the names of its CHECK constraints."""
+    """`version` grows when the definition changes. Keys list column names in order, and `checks` constraint names."""
 
     name: str
     version: int
@@ -154,8 +150,8 @@ class Table(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Shard(msgspec.Struct, array_like=True, frozen=True):
-    """A shard: its slots as ranges [first, last] (none for `s0`, which holds the catalog), the nodes that have a
-    replica, and the one that leads it as far as the node that was asked knows (0: none)."""
+    """`slots` are [first, last] ranges; `s0` holds the catalog and has none. `members` are the nodes with a replica.
+    `leader` is the answering node's view, or 0 if it knows no leader."""
 
     name: str
     slots: list[tuple[int, int]]
@@ -172,14 +168,13 @@ class Leadership(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Nodes(msgspec.Struct, array_like=True, frozen=True):
-    """What is wanted of the cluster's nodes: `leaving` ones with who takes their place (0: whoever has room), and those
-    that are `gone`."""
+    """`leaving` maps each leaving node to its successor, or to 0 for any node with room. `gone` nodes have left."""
 
     leaving: dict[int, int]
     gone: list[int]
 
 
-# -- what nodes remember of transactions for those who ask later (nodes/reports/trace.py)
+# -- traces of transactions (nodes/reports/trace.py)
 
 NEWEST, SLOW, IN_DOUBT = "newest", "slow", "in_doubt"  # and ABORTED
 FILTERS = (NEWEST, SLOW, ABORTED, IN_DOUBT)
@@ -188,14 +183,14 @@ MOST_NOTES = 500  # in one message
 
 
 class StatementText(msgspec.Struct, array_like=True):
-    """A statement without the values of its parameters: of each only the type is told."""
+    """Holds a statement with the types of its parameters, but not their values."""
 
     sql: str
     params: list[str] = []
 
 
 class LocksOn(msgspec.Struct, array_like=True, frozen=True):
-    """Locks in one `mode` (IS, IX, S, SIX, X): on that many keys of a table, or prefixes of keys; 0: on the table."""
+    """Counts the keys or prefixes of a table locked in one `mode` (IS, IX, S, SIX, X). 0 means the table itself."""
 
     table: str
     mode: str
@@ -203,8 +198,8 @@ class LocksOn(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Doubt(msgspec.Struct, array_like=True, frozen=True):
-    """A shard that has prepared a transaction, so its vote was yes, and has not heard the outcome for `for_ms`: what
-    its leader `node` says. `waiting`: ids that wait for its locks, at most twenty of `waiting_count`."""
+    """The leader `node` of a shard has voted yes, and has waited `for_ms` for the outcome. `waiting` lists up to twenty
+    of the `waiting_count` transactions that wait for the locks."""
 
     shard: str
     node: int
@@ -215,8 +210,8 @@ class Doubt(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Decision(msgspec.Struct, array_like=True):
-    """What a coordinator group has chosen, in `ballot` at `slot` of its log ("" and 0: no node remembers). `held_by`:
-    the nodes that said that they have applied it, of the group's `members`."""
+    """A coordinator group chose this decision in `ballot` at `slot` ("" and 0 if no node remembers them). `held_by`
+    lists the `members` that report having applied it."""
 
     home: str
     commit: bool
@@ -230,13 +225,12 @@ class Decision(msgspec.Struct, array_like=True):
 
 
 class Transaction(msgspec.Struct, array_like=True):
-    """What is remembered of one transaction id. Times are microseconds of its gateway's clock, 0: not yet.
+    """Summarizes one attempt. Times are microseconds on the clock of the node `gateway`, or 0 if still to come.
 
-    `state` ACTIVE, COMMITTED or ABORTED; UNDECIDED: nobody who was asked knows. `gateway` is a node number.
-    `cause` says why it was aborted (`code` as in nodes.errors); `retried_as` is the id of the next attempt.
-    `in_doubt`: shard -> milliseconds since it prepared, of the shards that have not heard the outcome.
-    `left_out` counts statements that are not kept. From the filter in_doubt only id, gateway, times, `shards` (those
-    that are known to take part), `in_doubt`, `doubts` and, if the home has one, `decision`.
+    `state` is ACTIVE, COMMITTED or ABORTED, or UNDECIDED if no answering node knows. `cause` and `code` (nodes.errors)
+    explain an abort, and `retried_as` is the next attempt's id. `left_out` counts the statements that were not kept.
+    `in_doubt` maps each shard that awaits the outcome to the milliseconds since it prepared. The filter in_doubt fills
+    only the id, gateway, times, known `shards`, `in_doubt`, `doubts` and the home's `decision`.
     """
 
     id: str
@@ -258,13 +252,13 @@ class Transaction(msgspec.Struct, array_like=True):
 
     @property
     def duration_us(self) -> int:
-        """0 while it is under way."""
+        """Returns 0 while the transaction is running."""
         return max(0, self.ended_us - self.begun_us) if self.ended_us else 0
 
 
 class Transactions(msgspec.Struct, array_like=True):
-    """One page. `next`: what `after` must be for the following page ("": there is none). `since_us`: node -> the time
-    from which on it remembers everything; `silent`: the nodes that did not answer."""
+    """Holds one page. Pass `next` as `after` for the next page; it is "" on the last. `since_us` maps each node to the
+    time since which its records are complete. `silent` lists the nodes that did not answer."""
 
     transactions: list[Transaction]
     next: str = ""
@@ -273,8 +267,8 @@ class Transactions(msgspec.Struct, array_like=True):
 
 
 class Step(msgspec.Struct, array_like=True):
-    """One step of a transaction (nodes/core/txn/steps.py), on `node`, whose clock it is; `group` "": the gateway.
-    `node` 0: a program has noted the step, by its own clock."""
+    """Records one step of a transaction (nodes/core/txn/steps.py), timed by the clock of `node`. `group` is "" for the
+    gateway. `node` is 0 for a program's note, which uses the program's clock."""
 
     at_us: int
     node: int
@@ -284,8 +278,7 @@ class Step(msgspec.Struct, array_like=True):
 
 
 class Note(msgspec.Struct, array_like=True, frozen=True):
-    """A program tells what it did elsewhere for the transaction `id`: at `at_us`, in microseconds since 1970, `group`,
-    such as a database, took a `step`."""
+    """A program reports that `group`, such as a database, took a `step` at `at_us` (microseconds since 1970)."""
 
     id: str
     at_us: int
@@ -295,8 +288,8 @@ class Note(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Trace(msgspec.Struct, array_like=True):
-    """Everything that is still remembered of an id. `fate` None: its home did not answer. `since_us`, `silent` as in
-    Transactions: an id without steps may be older than what is remembered, or known to a silent node alone."""
+    """Collects all records of an id. `fate` is None if its home did not answer. An id without steps may be older than
+    `since_us`, or known only to a `silent` node (see Transactions)."""
 
     id: str
     fate: Fate | None

@@ -1,11 +1,11 @@
-"""`as_of` of a request in words: which past a read is of (docs/architecture/7-node.md).
+"""Parses `as_of`, which names the past time that a request reads (docs/architecture/7-node.md).
 
-    "115640483…"                     an oracle timestamp, as replies name them
-    "-5s", "-1500ms", "-2m", "-1h"   so long before now
-    "2026-11-27T18:00:00Z"           a time of day, with its offset: what was committed before it
+    "115640483…"                     an oracle timestamp from a reply
+    "-5s", "-1500ms", "-2m", "-1h"   this long ago
+    "2026-11-27T18:00:00Z"           a time with its offset; the read sees all commits before it
 
-Times are the oracle's. A timestamp above all that were drawn is no past, for what is read at it could still change: it
-is waited for if it comes within a second, for the oracle goes a little behind the clocks, and refused else.
+All times are oracle times. Data at a timestamp that the oracle has not reached could still change. The oracle runs a
+little behind the clocks, so a read waits for a timestamp up to a second ahead, and refuses a later one.
 """
 
 from __future__ import annotations
@@ -29,19 +29,18 @@ _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
 
 @dataclass(frozen=True)
 class AsOf:
-    """The timestamp `ts`, or, if that is 0, `ago_ms` milliseconds before now; not below `session_token`."""
+    """Names the timestamp `ts` or, if that is 0, the time `ago_ms` ago. It must not be below `session_token`."""
 
     ts: int = 0
     ago_ms: int = 0
     session_token: int = 0
 
     def comes_soon(self, newest: int) -> bool:
-        """Not past yet, but worth to be waited for."""
+        """Returns whether `ts` is in the future, but close enough to wait for."""
         return newest < self.ts <= newest + at_ms(SOON_MS)
 
     def at(self, newest: int) -> int:
-        """The timestamp to read at, when `newest` was just drawn; BadRequest if it lies after that, or below the
-        token."""
+        """Returns the timestamp to read at. Raises BadRequest if it is above `newest` or below the session token."""
         if self.ts > newest:
             words = f"as_of is {self.ts}, and the newest timestamp is {newest}: only the past can be read again"
             raise BadRequest(words, sqlstate="22023")
@@ -53,7 +52,7 @@ class AsOf:
 
 
 def parse(text: str) -> AsOf | None:
-    """None for "": now. BadRequest for what is none of the forms."""
+    """Returns None for "", which means now. Raises BadRequest for malformed text."""
     if not text:
         return None
     if _TIMESTAMP.fullmatch(text) and 0 < int(text) <= MAX_TIMESTAMP:
@@ -63,7 +62,7 @@ def parse(text: str) -> AsOf | None:
     time = _time(text)
     if time is None or time.utcoffset() is None:
         raise BadRequest(
-            f"as_of is {text[:MAX_CHARACTERS]!r}: it is a time with its offset (2026-11-27T18:00:00Z), how long ago"
+            f"as_of is {text[:MAX_CHARACTERS]!r}: give a time with its offset (2026-11-27T18:00:00Z), how long ago"
             ' ("-5s"; ms, s, m or h), or a timestamp of a reply',
             sqlstate="22007",
         )

@@ -1,4 +1,4 @@
-"""The attempts of one gateway: their ids, their ages, the messages for them, and how they ended.
+"""Tracks the attempts of one gateway: mints their ids, dates them, delivers their messages and remembers outcomes.
 
 An id contains a timestamp of the oracle. The age of a transaction is a different thing (nodes/core/txn/ages.py).
 
@@ -54,15 +54,15 @@ class Attempts:
         self.heard = max(self.heard, ts)
 
     def draw(self, deadline: int) -> Future[None]:
-        """Raises `heard` to a timestamp that the oracle gives out after this call."""
+        """Advances `heard` to a timestamp that the oracle issues after this call."""
         future = self._deadlines.until(deadline, "timestamp", HOME)
         self._ask_oracle(future.resolve)
         return future
 
     def has_recent_timestamp(self) -> bool:
         """Returns whether an id may be minted without `draw`. While requests keep coming, it draws ahead for them."""
-        now, half_a_life = self._around.now, self._around.constants.txn_age_max_ms // (2 * TICK_MS)
-        if now - self._drawn_at >= min(REST_TICKS, half_a_life):
+        now, half_max_age = self._around.now, self._around.constants.txn_age_max_ms // (2 * TICK_MS)
+        if now - self._drawn_at >= min(REST_TICKS, half_max_age):
             return False
         if now - self._draws_at >= DRAW_AGAIN_TICKS:
             self._ask_oracle(lambda: None)
@@ -78,7 +78,7 @@ class Attempts:
 
         self._around.timestamp(drawn)
 
-    # -- the life of an attempt
+    # -- starting and ending attempts
 
     def mint(self, home: str, user: int) -> bytes:
         self._counter += 1

@@ -1,7 +1,7 @@
-"""The catalog as this node knows it: the tables that its replica of `s0` holds.
+"""Gives this node's view of the catalog, from its replica of `s0`.
 
-Its version is that of the newest DDL; a statement carries the versions it was planned with, and a shard refuses
-another one. *Left out*: the slot map (fixed by the founding until slots can move), and learners of `s0`.
+The catalog version is that of the newest DDL. A shard refuses a statement that was planned for another table version.
+*Left out*: the slot map, which is fixed when the cluster is founded, and learners of `s0`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from nodes.sql.schema import TableDef
 
 
 class Catalog:
-    """`read_from` an engine of `s0`, `refresh` after it applied something; `when` waits for a version."""
+    """Attach the engine of `s0` with `read_from`, and call `refresh` whenever it has applied entries."""
 
     def __init__(self) -> None:
         self._engine: Engine | None = None
@@ -35,7 +35,7 @@ class Catalog:
             then()
 
     def when(self, version: int, then: Callable[[], None]) -> None:
-        """Call `then` as soon as this node has that version (at once, if it has)."""
+        """Calls `then` as soon as this node has that version, which may be at once."""
         if version <= self.version:
             then()
         else:
@@ -45,21 +45,21 @@ class Catalog:
         return None if self._engine is None else self._engine.table_named(name)
 
     def table_of(self, table: int) -> TableDef | None:
-        """By its id."""
+        """Looks up a table by its id."""
         return None if self._engine is None else self._engine.table(table)
 
     @property
     def kept_from(self) -> int:
-        """Which tables there were is known from this timestamp on."""
+        """Returns the oldest timestamp for which the set of tables is still known."""
         return 0 if self._engine is None else self._engine.marks.horizon
 
     def dropped_since(self, ts: int) -> list[TableDef]:
-        """The tables that were there at `ts` and are dropped now, as far as that is kept."""
+        """Returns the tables that existed at `ts` and have been dropped, as far as the history reaches."""
         return [] if self._engine is None else self._engine.dropped_since(ts)
 
     @property
     def users(self) -> dict[str, TableDef]:
-        """The tables that users made, in bytewise order of their names. They are sorted when somebody asks for them."""
+        """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
         if self._engine is not None and self._users[0] != self.version:
             own = {table.id for table in SYSTEM_TABLES}
             tables = [table for table in self._engine.tables() if table.id not in own]

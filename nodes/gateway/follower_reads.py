@@ -1,18 +1,15 @@
-"""Follower reads: what may be a little old, or is of a past that all shards concerned have closed, is read from the
-replicas of this node (docs/architecture/7-node.md).
+"""Serves stale reads, and reads of the past, from this node's replicas (docs/architecture/7-node.md).
 
-While somebody wants that, the node draws a value of the oracle every now and then and asks the leaders of those shards
-what is closed at or below it. Nobody else pays for it.
+A timestamp is *closed* on a shard when all commits up to it are in the shard's log, up to a known slot. While such
+reads arrive, the node periodically draws a timestamp and asks the shards' leaders. Other requests pay nothing for this.
 
-    draw ts ──> AskClosed(ts) to each leader ──> ClosedIs(ts or less, slot)      all that commits there up to ts
-                                                                                 is in the log up to slot
-    read ──> the largest ts that every shard has closed as of a slot that is applied here ──> SnapshotRead(ts, slot)
-    read of the past ──> its ts, where every shard has closed that or a later one         ──> SnapshotRead(ts, slot)
+    draw ts ──> AskClosed(ts) to each leader ──> ClosedIs(ts or less, slot)
+    stale read ──> the largest ts that every shard has closed at a slot applied here ──> SnapshotRead(ts, slot)
+    read of the past ──> its own ts, if every shard has closed that or a later one   ──> SnapshotRead(ts, slot)
 
-*Invariants*: how old a timestamp is, is counted by this node's own steady clock from before the draw of a value at or
-below it: no wall clock decides. Whatever a replica refuses, and what is not closed late enough, the leaders are asked,
-at a fresh timestamp: nobody hears of it.
-*Left out*: which node is near; one without a replica asks some other one.
+*Invariants*: a timestamp's age is measured on this node's monotonic clock, from before the draw of an equal or lower
+timestamp. If a replica refuses, or nothing recent enough is closed, the read silently falls back to the leaders.
+*Left out*: network distance. A node without a replica asks any connected node that has one.
 """
 
 from __future__ import annotations
@@ -28,21 +25,21 @@ from nodes.core.txn.messages import AskClosed, ClosedIs, GiveUp, SnapshotRead, S
 from nodes.gateway.surroundings import Surroundings
 from nodes.sql.schema import Fragment
 
-WANTED_TICKS = 200  # so long after the last read of a shard its leader is asked
-LEAST_TICKS, MOST_TICKS = 4, 40  # between two questions; a quarter of the age that reads may have
+WANTED_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read
+LEAST_TICKS, MOST_TICKS = 4, 40  # bounds of the polling interval, which is a quarter of the allowed staleness
 GIVEN_UP_TICKS = 20
 CLOSED_KEPT, DRAWS_KEPT = 8, 32
 
 
 class Wanted(NamedTuple):
-    """A snapshot at most `staleness_ms` old, not below `session_token`."""
+    """Asks for a snapshot that is at most `staleness_ms` old and not below `session_token`."""
 
     staleness_ms: int
     session_token: int
 
 
 class Closed(NamedTuple):
-    """`ts` is closed as of `slot`, and was now at `drawn_ms` of this node's steady clock, or later."""
+    """`ts` is closed as of `slot`. The oracle issued it no earlier than `drawn_ms` on this node's monotonic clock."""
 
     ts: int
     slot: int
@@ -50,7 +47,7 @@ class Closed(NamedTuple):
 
 
 class ClosedTimestamps:
-    """What this node knows to be closed, by shard."""
+    """Tracks the closed timestamps of each shard."""
 
     def __init__(self, surroundings: Surroundings, hear: Callable[[int], None]) -> None:
         self._surroundings = surroundings
@@ -63,8 +60,7 @@ class ClosedTimestamps:
         self._is_drawing = False
 
     def find(self, shards: Iterable[str], wanted: Wanted) -> dict[str, Closed] | None:
-        """Of each shard what to read at: the same timestamp, with a slot that its replica here has applied. None if
-        there is none that is wanted; the leaders are asked from now on."""
+        """Returns a common timestamp, with an applied slot for each shard, or None. Also starts polling the leaders."""
         around = self._surroundings
         self._want(shards)
         self._period = min(self._period, max(LEAST_TICKS, wanted.staleness_ms // (4 * TICK_MS)))
@@ -82,8 +78,7 @@ class ClosedTimestamps:
         return {shard: each._replace(ts=least.ts) for shard, each in found.items()}
 
     def find_past(self, shards: Iterable[str], ts: int) -> dict[str, Closed] | None:
-        """Of each shard what to read at: `ts`, with a slot as of which that is closed. None if it is not so far known
-        to be at all of them; the leaders are asked from now on."""
+        """Works like `find` for the given `ts`. Returns None unless every shard is known to have closed it."""
         self._want(shards)
         found: dict[str, Closed] = {}
         for shard in shards:
@@ -98,7 +93,7 @@ class ClosedTimestamps:
             self._wanted_until[shard] = self._surroundings.now + WANTED_TICKS
 
     def _applied(self, shard: str) -> list[Closed]:
-        """What is closed there as of a slot that its replica here has applied; all of it where there is none here."""
+        """Returns the closed timestamps whose slots the local replica has applied, or all if there is no replica."""
         applied = self._surroundings.applied_slot(shard)
         return [each for each in self._closed.get(shard, ()) if each.slot <= applied or applied < 0]
 
@@ -134,7 +129,7 @@ class ClosedTimestamps:
 
 
 class FollowerRead:
-    """One read; `then(rows by shard)`, or `then(None)` if the leaders are to be asked."""
+    """Reads from replicas. Calls `then(rows by shard)`, or `then(None)` if the caller must ask the leaders."""
 
     def __init__(
         self,
@@ -153,7 +148,7 @@ class FollowerRead:
         left = max(1, deadline - surroundings.now)
         self._number = number
         self._replicas = {shard: self._replica(shard, number) for shard in parts}
-        is_here = set(self._replicas.values()) == {surroundings.node}  # then it may be slow, but is not lost
+        is_here = set(self._replicas.values()) == {surroundings.node}  # a local read may be slow, but cannot be lost
         patience = left if is_here else GIVEN_UP_TICKS
         self._given_up_at = surroundings.now + min(patience, max(1, left // 2))
         for shard, fragments in parts.items():
@@ -162,7 +157,7 @@ class FollowerRead:
             surroundings.send(self._replicas[shard], shard, message)
 
     def give_up(self) -> None:
-        """Nobody waits for it any more."""
+        """Cancels the read at the replicas that have not answered."""
         for shard in self._missing:
             self._surroundings.send(self._replicas[shard], shard, GiveUp(self._number, self._surroundings.node))
 

@@ -102,7 +102,7 @@ class Gateway:
         if not 0 <= request.max_staleness_ms <= MOST_STALENESS_MS:
             raise BadRequest(f"max_staleness_ms must lie between 1 and {MOST_STALENESS_MS}, or be left out")
         if request.session_token < 0:
-            raise BadRequest("session_token must be that of a reply")
+            raise BadRequest("session_token must come from a reply")
         if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_LIVE:
             raise Unavailable(f"n{self.surroundings.node} has too many requests under way; nothing happened")
 

@@ -1,12 +1,12 @@
-"""What a gateway is asked besides running requests, and asks the groups' leaders itself: fates and fences, client keys,
-how new its catalog is, who shall lead a group, which nodes there shall be.
+"""Answers questions by asking group leaders: fates, fences, client keys, the catalog, leadership and membership.
 
-The home tells a fate. Where it has no decision, the gateway that minted the id is asked too, afterwards: it knows what
-is open, what it has aborted and so will never propose, and what has only read, of which there is no record anywhere. A
-fence goes to it first: what is open there ends at once, and what it says has only read and is committed needs no abort.
-If it cannot be asked the home decides alone: whatever its client was told, of what only read nothing can be seen.
+A transaction's home reports its fate. If the home has no decision, the gateway that minted the id is asked next. Only
+that gateway knows its open transactions, its aborts that were never proposed, and its read-only commits.
 
-*Invariants*: what the home has decided before a question came is told, whatever the gateway says.
+A fence goes to that gateway first, so that an open transaction ends at once and a read-only commit is not aborted. If
+the gateway is unreachable, the home decides alone. That is safe, because a read-only commit has no visible effect.
+
+*Invariant*: a decision that the home made before the question arrived overrides the gateway's answer.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from nodes.gateway.surroundings import Surroundings
 from nodes.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Fate, Leadership, Nodes
 from nodes.runtime.messages import GatewayTells, LedBy, RosterIs
 
-GATEWAY_TICKS = 20  # a gateway that is connected has so long to say what it knows
-GATEWAY_SHARE = 0.25  # of the time for a fence at most: the home is what must be reached
+GATEWAY_TICKS = 20  # a connected gateway has this long to answer
+GATEWAY_SHARE = 0.25  # a fence spends at most this share of its time on the gateway, because it must reach the home
 ANSWERS = (FateKnown, KeyKnown, CatalogIs, LedBy, RosterIs, GatewayTells)
 
 
 class Inquiries:
-    """The questions under way, each repeated until it is answered or its time is up. `number` names a new one."""
+    """Repeats each open question until it is answered or times out. `number` returns a fresh question number."""
 
     def __init__(self, surroundings: Surroundings, catalog: Catalog, number: Callable[[], int]) -> None:
         self._surroundings = surroundings
@@ -52,7 +52,7 @@ class Inquiries:
         self._number = number
         self._open: dict[int, Question] = {}
 
-    # -- what is asked
+    # -- questions
 
     def ask_fate(
         self,
@@ -63,8 +63,7 @@ class Inquiries:
         since: int = 0,
         user: int = PROGRAM,
     ) -> None:
-        """The fate of an id, or of a client key of the user, in text form. `since`: of a key, a timestamp from before
-        its first sending, or 0."""
+        """Finds the fate of an id or of the user's key. For a key, `since` is a timestamp before its first use."""
         if ids.is_key(text):
             self._ask_fate_of_key(text, user, fence, since, timeout_ms, then)
             return
@@ -91,7 +90,7 @@ class Inquiries:
             )  # fmt: skip
 
     def _fence(self, txn: bytes, says: GatewayTells, deadline: int, then: Callable[[Fate | StoreError], None]) -> None:
-        """`says`: what its gateway answered to that."""
+        """Fences at the home, unless the minting gateway `says` that the transaction has committed."""
         is_known = says.state == COMMITTED
         self._ask_home(txn, not is_known, deadline, then, lambda fate: then(_joined(fate, says)))
 
@@ -103,9 +102,9 @@ class Inquiries:
         then: Callable[[Fate | StoreError], None],
         undecided: Callable[[Fate], None],
     ) -> None:
-        """`undecided(fate)` where it has no decision."""
+        """Calls `undecided(fate)` instead of `then` if the home has no decision."""
 
-        def told(fate: Fate | None, error: StoreError | None) -> None:
+        def answered(fate: Fate | None, error: StoreError | None) -> None:
             if fate is None:
                 then(error or Unavailable("the fate was not asked for"))
             elif fate.state == UNDECIDED:
@@ -113,7 +112,7 @@ class Inquiries:
             else:
                 then(fate)
 
-        self._ask(FateQuestion, (txn, fence), deadline, told)
+        self._ask(FateQuestion, (txn, fence), deadline, answered)
 
     def _ask_gateway(self, txn: bytes, fenced: bool, ticks: int, then: Then) -> None:
         self._ask(GatewayQuestion, (txn, fenced), self._surroundings.now + ticks, then)
@@ -149,7 +148,7 @@ class Inquiries:
         deadline: int,
         then: Callable[[KeyKnown | None, StoreError | None], None],
     ) -> None:
-        """What a client key belongs to, from its home, by a read index begun now or later."""
+        """Asks a key's home for its record. The home answers at a read index that it takes after this call."""
         self._ask(KeyQuestion, (key, fence, since), deadline, then)
 
     def refresh_catalog(self, deadline: int, then: Callable[[StoreError | None], None]) -> None:
@@ -159,7 +158,7 @@ class Inquiries:
     def transfer_leader(
         self, group: str, to: int, timeout_ms: int, then: Callable[[Leadership | StoreError], None]
     ) -> None:
-        """Have the node `to` lead the group; calls `then` when it does, or with why that is not known to be so."""
+        """Makes node `to` the group's leader. Calls `then` once it leads, or with an error."""
         members = self._surroundings.members_of(group)
         if not members:
             then(NotFound(f"there is no group {group}"))
@@ -170,7 +169,7 @@ class Inquiries:
             self._ask(LeaderQuestion, (group, to), self._deadline(timeout_ms), _one(then))
 
     def change_nodes(self, order: Order, timeout_ms: int, then: Callable[[Nodes | StoreError], None]) -> None:
-        """Have an operator's order written down; calls `then` with what is wanted then. The groups follow by and by."""
+        """Records an operator's order, and calls `then` with the new roster. Replicas move in the background."""
 
         def ended(roster: Roster | None, error: StoreError | None) -> None:
             if roster is None:
@@ -192,10 +191,9 @@ class Inquiries:
     def _deadline(self, timeout_ms: int) -> int:
         return deadline_after(self._surroundings.now, timeout_ms)
 
-    # -- what happens
+    # -- messages and time
 
     def receive(self, sender: int, message: Any) -> None:
-        """One of ANSWERS."""
         question = self._open.get(message.number)
         if question is None or type(message) is not question.answered_by:
             return
@@ -211,12 +209,12 @@ class Inquiries:
 
 
 def _one(then: Callable[[Any], None]) -> Then:
-    """For who takes the answer or the error as one."""
+    """Adapts a callback that takes the answer or the error as its only argument."""
     return lambda answer, error: then(answer if error is None else error)
 
 
 def _joined(fate: Fate, says: GatewayTells) -> Fate:
-    """What the home, which has no decision, and the gateway know together."""
+    """Combines the home's undecided fate with the minting gateway's answer."""
     state = says.state if says.state in (ACTIVE, ABORTED, COMMITTED) else UNDECIDED
     outcome = OUTCOMES.get(state, fate.outcome)
     return Fate(fate.id, state, outcome, 0, says.reason, known_since=fate.known_since)

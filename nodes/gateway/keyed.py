@@ -1,7 +1,7 @@
-"""A request with a client key (`Idempotency-Key`): what is bound with its commit, and what a repeat is answered.
+"""Binds a client key (`Idempotency-Key`) to a commit, and answers repeats (docs/architecture/6-two-phase-commit.md).
 
-The digest is over everything that makes a request another one: its user's statements with their parameters and stated
-row counts, and whether it only reads; not over its time-out. docs/architecture/6-two-phase-commit.md.
+A digest identifies the request. It covers the user's statements, their parameters and expected row counts, and
+`read_only`, but not the timeout.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from nodes.errors import (
 from nodes.gateway.ownership import key_of
 from nodes.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply, Request, Result, Results
 
-KEPT_BYTES = 32 << 10  # a larger result is not kept: a repeat then hears that it is committed, without rows
+KEPT_BYTES = 32 << 10  # a larger result is not kept, so a repeat gets the commit without its rows
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")
 _kept: Any = msgspec.msgpack.Decoder(tuple[list[str], list[Result]])
 
 
 class Keyed:
-    """The key of one request: `text` as its user wrote it, `key` as the store has it."""
+    """`text` is the key as its user wrote it, and `key` is its stored form."""
 
     def __init__(self, text: str, key: bytes, digest: bytes) -> None:
         self.text = text
@@ -46,7 +46,7 @@ class Keyed:
         return KeyBinding(self.key, self._digest, kept if len(kept) <= KEPT_BYTES else b"")
 
     def answer(self, record: KeyRecord) -> Reply | StoreError:
-        """What a request with this key is told, now that it belongs to that."""
+        """Returns the answer to this request, given that its key already has a record."""
         if not record.txn:
             return TransactionAborted("nothing will ever be committed under this key: it is fenced")
         if record.digest != self._digest:
@@ -58,7 +58,7 @@ class Keyed:
 
 
 def keyed(request: Request, user: int) -> Keyed | None:
-    """None for a request without a key; BadRequest for a malformed one."""
+    """Returns None for a request without a key. Raises BadRequest for a malformed key."""
     if not request.key:
         return None
     try:
@@ -71,14 +71,14 @@ def keyed(request: Request, user: int) -> Keyed | None:
 
 
 def fate_of_key(text: str, known: KeyKnown, since: int) -> Fate | StoreError:
-    """NotFound for a key of which nothing is known. Expired, if it was first sent `since` a time of which not all is
-    known: a commit under it may be forgotten, even if it was fenced later."""
+    """Returns NotFound for an unknown key. A key without a known commit is EXPIRED if its first use (`since`) precedes
+    the home's records: a commit may have been forgotten, even if the key was fenced later."""
     record = known.record
     if (record is None or not record.txn) and 0 < since <= known.known_since:
         return Fate(text, EXPIRED, UNKNOWN, 0, "", known_since=known.known_since)
     if record is None:
         when = ids.time_at(known.known_since).isoformat()
-        words = f"nothing is known of this key; that holds for one that was first sent after {when}"
+        words = f"nothing is known of this key; that is conclusive if it was first sent after {when}"
         return NotFound(words, transaction=text, detail={"known_since": known.known_since})
     if not record.txn:
         return Fate(text, ABORTED, DID_NOT_HAPPEN, 0, FENCED)

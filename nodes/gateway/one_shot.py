@@ -1,4 +1,4 @@
-"""A one-shot request from its arrival to its reply (docs/architecture/7-node.md). Start reading at `run`.
+"""Runs a one-shot request from its arrival to its reply (docs/architecture/7-node.md). Start reading at `run`.
 
     plan ─┬─ read one snapshot ── merge the rows ───────────────────────────┬─ reply
           └─ attempt: ask the shards ── merge and check the rows ── decide ─┘
@@ -53,7 +53,7 @@ class OneShot:
     ) -> None:
         self.request = request
         self.user = user
-        self.id = ""  # of the newest attempt
+        self.id = ""  # the id of the newest attempt
         self.kind, self.begun_us = "write", gateway.surroundings.world.clock_us()
         self.read_id, self.begun_at = "", gateway.surroundings.now  # for the list of running work
         self.bounds: list[Bound] = []
@@ -116,7 +116,7 @@ class OneShot:
         reads_only = all(bound.reads_only for bound in self.bounds)
         if request.session_token > heard:
             words = f"the session token is {request.session_token}, and the newest timestamp is {heard}"
-            raise BadRequest(f"{words}: it is no token of this cluster", sqlstate="22023")
+            raise BadRequest(f"{words}: it is not a token of this cluster", sqlstate="22023")
         if request.read_only and not reads_only:
             raise BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")
         needs_locks = not reads_only or request.read_only is False or self._keyed is not None
@@ -154,7 +154,7 @@ class OneShot:
             except StoreError as error:
                 failure = error
         if failure.info.sqlstate == UNDEFINED_TABLE and past < catalog.kept_from:
-            words = f"{failure} now, and what tables there were as of {self.request.as_of} is not kept"
+            words = f"{failure} now, and the list of tables as of {self.request.as_of} is not kept"
             raise SnapshotTooOld(words, sqlstate=UNDEFINED_TABLE, statement=failure.info.statement)
         raise failure
 
@@ -245,8 +245,8 @@ class OneShot:
             attempts.note_end(record.txn, ABORTED, words)
 
     def _may_retry(self, refusal: Refused) -> bool:
-        is_passing = refusal.cause in (STALE, WOUNDED, TOO_LATE, ENDED) and not is_fenced(refusal)
-        return is_passing and self._on_named is None and self._around.now < self._deadline
+        is_transient = refusal.cause in (STALE, WOUNDED, TOO_LATE, ENDED) and not is_fenced(refusal)
+        return is_transient and self._on_named is None and self._around.now < self._deadline
 
     async def _date(self, deadline: int) -> None:
         """Gives the request an age. Without one, a retry would lose to every transaction that began meanwhile."""

@@ -1,4 +1,4 @@
-"""One interactive transaction at its gateway: its statements, its savepoints and its end. Start reading at `_do`."""
+"""Runs the statements, savepoints and end of one interactive transaction at its gateway. Start reading at `_do`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class OpenTransaction:
 
     @property
     def may_roll_back(self) -> bool:
-        """True until its commit may be proposed or, if it only read, reported."""
+        """Returns True until a commit may have been proposed or, for a read-only transaction, reported."""
         attempt = self._sessions.attempts.running.get(self.txn)
         return self.session.state != OVER if attempt is None else attempt.may_be_withdrawn
 
@@ -94,7 +94,7 @@ class OpenTransaction:
         elif message.verb == BACK_TO:
             self._back_to(message.name)
         else:
-            raise BadRequest(f"{message.verb} is nothing that can be asked in a transaction")
+            raise BadRequest(f"{message.verb} is not a known operation of a transaction")
 
     def _refuse_if_failed(self, advice: str) -> None:
         if self._is_failed:

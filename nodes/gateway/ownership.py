@@ -1,11 +1,9 @@
-"""Whose a transaction is, and so who may use it: its id says who began it, which every node can read.
+"""Decides who may use a transaction. Its id names the user who began it, so every node can check.
 
-An operator may use everybody's. A program that holds the credential of clients is user 0 when it asks for itself, which
-is a user like any other; but it may ask for every user, as the web server does. Everybody may ask what became of a
-transaction.
-A client key is a name that its user chose, so each user has keys of its own: what another one does under the same key
-meets neither the record nor the request of the first.
+An operator may use all transactions, and anybody may ask for a fate. A program with the client credential is user 0, an
+ordinary user, but it may also act for any other user, as the web server does.
 
+Users choose their own client keys, so each user has a separate key space.
 *Left out*: permissions of Django's users.
 """
 
@@ -16,11 +14,11 @@ from nodes.errors import Forbidden, NotFound, StoreError
 from nodes.workload import owner_of
 
 PROGRAM = 0
-EVERYBODY = -1  # an operator; no client can say this of itself
+EVERYBODY = -1  # stands for an operator; a client cannot claim this number
 
 
 def foreign(txn: bytes, user: int) -> Forbidden | None:
-    """The refusal for a user who may not use this transaction; None for one who may."""
+    """Returns the refusal if the user may not use this transaction."""
     if user in (EVERYBODY, ids.owner_of(txn)):
         return None
     words = "the transaction belongs to another user, so nothing was done: begin one of your own"
@@ -37,5 +35,5 @@ def may_not_cancel(id: str, user: int) -> StoreError | None:
 
 
 def key_of(text: str, user: int) -> bytes:
-    """The 16 bytes under which the store keeps a user's client key; ValueError for what is no key."""
+    """Returns the 16 bytes under which a user's client key is stored. Raises ValueError for a malformed key."""
     return ids.kept_key(text, PROGRAM if user == EVERYBODY else user)

@@ -1,4 +1,4 @@
-"""Questions that a gateway repeats until the leader of a group answers or the deadline comes."""
+"""Defines the questions that a gateway repeats until a group's leader answers or the deadline passes."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN}
 
 
 def deadline_after(now: int, timeout_ms: int) -> int:
-    """In ticks. A time-out that makes no sense leaves time to say so, at least."""
+    """Returns the deadline in ticks. An invalid timeout counts as the maximum, which leaves time to report it."""
     sensible_ms = timeout_ms if 1 <= timeout_ms <= MAX_TIMEOUT_MS else MAX_TIMEOUT_MS
     return now + max(1, sensible_ms // TICK_MS)
 
 
 class Question(ABC):
-    """Asks the leader of `group`, which answers with an `answered_by`; `then(answer, error)` once."""
+    """Asks the leader of `group` for a message of type `answered_by`, and calls `then(answer, error)` once."""
 
     answered_by: ClassVar[type[Any]]
 
@@ -72,12 +72,12 @@ class Question(ABC):
             self._then(answer, error)
 
     def is_from_leader(self, message: Any) -> bool:
-        """Of an `answered_by`; one that does not lead names whom it takes for the leader."""
+        """Returns False if the sender is not the leader. Its message then carries a leader hint."""
         return True
 
     @abstractmethod
     def on_answer(self, message: Any) -> None:
-        """The leader's."""
+        """Handles the leader's answer."""
 
     def on_not_leader(self) -> None:
         self._sent_to = 0
@@ -110,7 +110,7 @@ class FreshCatalog(Question):
 
 
 class LeaderQuestion(Question):
-    """That node `to` leads `group`; answers with a Leadership when it does."""
+    """Asks for node `to` to lead `group`, and ends with a Leadership once it does."""
 
     answered_by = LedBy
 
@@ -133,7 +133,7 @@ class LeaderQuestion(Question):
         if message.leads:
             self.end(Leadership(message.group, message.leader, message.epoch), None)
         else:
-            self.end(None, Unavailable(f"{message.refusal}; the group is led as before"))
+            self.end(None, Unavailable(f"{message.refusal}; the leader has not changed"))
 
     def no_answer(self) -> StoreError:
         words = f"{ids.node_name(self._to)} was not seen to lead {self.group} by the deadline, and may do so later"
@@ -141,7 +141,7 @@ class LeaderQuestion(Question):
 
 
 class RosterQuestion(Question):
-    """That an operator's order is written down; answers with a Roster that has it."""
+    """Asks `s0` to record an operator's order, and ends with a Roster that includes it."""
 
     answered_by = RosterIs
 
@@ -158,12 +158,12 @@ class RosterQuestion(Question):
             self.end(message.roster, None)
 
     def no_answer(self) -> StoreError:
-        words = "the leader of s0 did not say by the deadline that this is written down, and may have done so"
+        words = "the leader of s0 did not confirm the order by the deadline, but may have recorded it"
         return OutcomeUnknown(f"{words}; ask again, or look at the members", retryable=True)
 
 
 class KeyQuestion(Question):
-    """What a client key belongs to, or its fence; answers with a KeyKnown."""
+    """Looks up or fences a client key, and ends with a KeyKnown."""
 
     answered_by = KeyKnown
 
@@ -193,7 +193,7 @@ class KeyQuestion(Question):
 
 
 class FateQuestion(Question):
-    """The fate of an id, or its fence; answers with a Fate."""
+    """Looks up or fences a transaction id, and ends with a Fate."""
 
     answered_by = FateKnown
 
@@ -224,7 +224,7 @@ class FateQuestion(Question):
 
 
 class GatewayQuestion(Question):
-    """What the gateway that minted an id says of it; answers with a GatewayTells, always."""
+    """Asks the gateway that minted an id for its state. It always ends with a GatewayTells, never with an error."""
 
     answered_by = GatewayTells
 

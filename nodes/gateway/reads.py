@@ -1,7 +1,4 @@
-"""The reads of a gateway: at the leaders of the shards, or at replicas, if what is read may be old.
-
-Each is named by a number, which its answers carry.
-"""
+"""Routes a gateway's reads to the shards' leaders, or to replicas if old data is acceptable."""
 
 from __future__ import annotations
 
@@ -19,13 +16,13 @@ from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Future, Stop
 from nodes.sql.schema import Fragment
 
-Doing = Callable[[Stop], None]  # receives the function that stops a read
+AddStop = Callable[[Stop], None]  # receives the function that stops a read
 Parts = dict[str, list[Fragment]]
 Then = Callable[[int, Rows, StoreError | None, int], None]
 
 
 class Reads:
-    """`draw_number` gives each read its own; `heard` is the newest oracle value here, `hear` is told of others."""
+    """`draw_number` numbers each read for its answers. `heard` returns the newest timestamp, and `hear` records one."""
 
     def __init__(
         self,
@@ -65,24 +62,24 @@ class Reads:
         deadline: int,
         as_of: AsOf | None,
         then: Then,
-        doing: Doing,
+        add_stop: AddStop,
         wanted: Wanted | None = None,
         user: int = 0,
     ) -> None:
-        """`then` as of SnapshotRun. What is `wanted` may be had here; else the leaders are asked."""
+        """Reads from replicas if they have the `wanted` snapshot, or else from leaders. See SnapshotRun for `then`."""
         closed = None if wanted is None else self._closed.find(parts, wanted)
         if not closed:
-            self._ask_leaders(parts, deadline, as_of, then, doing, user)
+            self._ask_leaders(parts, deadline, as_of, then, add_stop, user)
             return
         ts = min(closed.values()).ts
 
         def ended(rows: Rows | None) -> None:
             if rows is None:
-                self._ask_leaders(parts, deadline, as_of, then, doing, user)
+                self._ask_leaders(parts, deadline, as_of, then, add_stop, user)
             else:
                 then(ts, rows, None, -1)
 
-        self._ask_replicas(parts, closed, deadline, ended, doing, user)
+        self._ask_replicas(parts, closed, deadline, ended, add_stop, user)
 
     def tick(self) -> None:
         for read in list(self.running.values()):
@@ -95,7 +92,7 @@ class Reads:
         closed: dict[str, Closed],
         deadline: int,
         then: Callable[[Rows | None], None],
-        doing: Doing,
+        add_stop: AddStop,
         user: int,
     ) -> None:
         number = self._draw_number()
@@ -104,19 +101,19 @@ class Reads:
             if self.running.pop(number, None) is not None:
                 then(rows)
 
-        doing(partial(self._give_up, number))
+        add_stop(partial(self._give_up, number))
         self.running[number] = FollowerRead(self._surroundings, number, parts, closed, deadline, ended, user)
 
     def _ask_leaders(
-        self, parts: Parts, deadline: int, as_of: AsOf | None, then: Then, doing: Doing, user: int
+        self, parts: Parts, deadline: int, as_of: AsOf | None, then: Then, add_stop: AddStop, user: int
     ) -> None:
-        """A past that is closed at all of them is read at replicas first."""
+        """Starts a SnapshotRun. It still tries replicas first for a past time that all shards have closed."""
         number = self._draw_number()
 
         def near(ts: int, ended: Callable[[Rows | None], None]) -> bool:
             closed = self._closed.find_past(parts, ts)
             if closed is not None:
-                self._ask_replicas(parts, closed, deadline, ended, doing, user)
+                self._ask_replicas(parts, closed, deadline, ended, add_stop, user)
             return closed is not None
 
         def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
@@ -124,13 +121,13 @@ class Reads:
             self._hear(ts)
             then(ts, rows, error, stale)
 
-        doing(partial(self._give_up, number))
+        add_stop(partial(self._give_up, number))
         run = SnapshotRun(self._surroundings, number, parts, deadline, as_of, ended, near, user)
         self.running[number] = run
         run.begin(self._heard())
 
     def _give_up(self, number: int) -> None:
-        """Nobody waits for it: the shards are told to stop."""
+        """Cancels a read at its shards."""
         if (read := self.running.pop(number, None)) is not None:
             read.give_up()
 

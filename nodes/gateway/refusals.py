@@ -1,7 +1,4 @@
-"""What a client is told when a shard, or a home, said no: to whom its transaction lost, where, and what would help.
-
-A place is a node of the lock tree: a row, rows whose key begins alike, or a table.
-"""
+"""Turns the refusal of a shard or home into the client's error: which transaction won, where, and what to do."""
 
 from __future__ import annotations
 
@@ -18,18 +15,18 @@ from nodes.sql.types import DECODE
 
 TableOf = Callable[[int], TableDef | None]
 
-MOST_CHARACTERS = 40  # of a value, in words
+MOST_CHARACTERS = 40  # a message quotes at most this much of a value
 
-# The causes that are counted, by what a Refused says; FAILED is counted by the code of its error.
+# Maps the cause in a Refused to its name in the counters. FAILED is counted under the code of its error.
 CAUSES = {
     WOUNDED: "wounded", TIMED_OUT: TIME_UP, STALE: "table_changed",
     ENDED: "ended", BUSY: "busy", TOO_LATE: "too_late",
 }  # fmt: skip
-UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # and those of the gateway
+UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # the gateway's causes
 
 
 def is_fenced(refusal: Refused) -> bool:
-    """Who fenced it relies on that it never happens: it is not tried again under another id."""
+    """A fenced transaction is never retried under a new id, because the fence promised that it will not happen."""
     return refusal.cause == ENDED and refusal.error is not None and refusal.error.message == FENCED
 
 
@@ -42,7 +39,7 @@ def cause_of(refusal: Refused) -> str:
 
 
 def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
-    """`table_of` an id: its definition, if it is known."""
+    """`table_of` looks up a table's definition by its id."""
     cause = refusal.cause
     if cause == FAILED and refusal.error is not None:
         return StoreError.of(refusal.error)
@@ -70,12 +67,12 @@ def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
 
 
 def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
-    """(what happened, what would help)"""
+    """Returns what happened, and what would help."""
     if refusal.cause == STALE:
-        return f"{where} was changed by a definition while it ran", "try again, it is planned with the new one"
+        return f"{where} was altered or dropped while the transaction ran", "try again, which plans it afresh"
     if refusal.cause == WOUNDED:
         words = f"the older transaction {winner} needs {where}, which this one had locked"
-        return words, "try again with the age that is told: then it is older than all that begin later"
+        return words, "try again with the age in this error, which gives it priority over later transactions"
     if not winner:
         return (
             "its time was up, and no other transaction was in its way",
@@ -86,7 +83,7 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
 
 
 def key_values(table: TableDef, key: bytes) -> list[Value]:
-    """The values of the first columns of the primary key, as a client gets them."""
+    """Decodes a key or key prefix into the client's values."""
     types = [table.columns[i].type for i in table.primary_key]
     values = keys.decode(types, key)
     given = [DECODE[name](value) if name in DECODE else value for name, value in zip(types, values, strict=False)]
@@ -94,14 +91,14 @@ def key_values(table: TableDef, key: bytes) -> list[Value]:
 
 
 def place(table: TableDef | None, key: Sequence[Value]) -> str:
-    """In words: of `key` there may be all columns, the first ones or none."""
+    """Describes a node of the lock tree: a row, the rows with a key prefix, or a table."""
     if table is None:
         return "a table"
     if not key:
         return f"table {table.name}"
     values = ", ".join(_short(str(value)) for value in key)
     names = ", ".join(table.columns[i].name for i in table.primary_key[: len(key)])
-    what = "the row" if len(key) == len(table.primary_key) else "what begins with"
+    what = "the row" if len(key) == len(table.primary_key) else "the key prefix"
     return f"{what} ({names}) = ({values}) of {table.name}"
 
 

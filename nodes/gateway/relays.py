@@ -1,4 +1,4 @@
-"""What is asked in an interactive transaction at another node than the one that holds it, on its way there and back."""
+"""Forwards a call in an interactive transaction to the node that holds the transaction, and returns the answer."""
 
 from __future__ import annotations
 
@@ -19,24 +19,21 @@ AGAIN_TICKS = 20
 ANSWERS_KEPT = 1_000
 
 
-class _Under:
-    """One that is under way."""
-
+class _Forwarded:
     def __init__(self, node: int, relay: Relay, deadline: int, then: Answer) -> None:
         self.node, self.relay, self.deadline, self.then = node, relay, deadline, then
         self.sent_at = 0
 
 
 class Relays:
-    """`within(message, then)` is what the node that holds the transaction does.
-
-    It is sent again until it is answered, while that node is connected: the other side knows a repeat by its number."""
+    """Resends a call until it is answered, while the holder is connected. The holder recognizes a repeat by its number,
+    and runs `within(message, then)` only once."""
 
     def __init__(self, surroundings: Surroundings, within: Callable[[Within, Answer], None]) -> None:
         self._surroundings = surroundings
         self._within = within
-        self._under: dict[int, _Under] = {}
-        self._answers: dict[tuple[int, int], Relayed | None] = {}  # of the relays of other nodes, oldest first
+        self._forwarded: dict[int, _Forwarded] = {}
+        self._answers: dict[tuple[int, int], Relayed | None] = {}  # answers to other nodes, oldest first
         self._number = surroundings.boot << 40
 
     def ask(self, node: int, message: Within, then: Answer) -> None:
@@ -45,17 +42,17 @@ class Relays:
             then(_not_connected(node, around.node, message))
             return
         self._number += 1
-        deadline = deadline_after(around.now, message.timeout_ms) + 1  # its own word of being late comes first
-        under = _Under(node, Relay(self._number, around.node, message), deadline, then)
-        self._under[self._number] = under
-        self._send(under)
+        deadline = deadline_after(around.now, message.timeout_ms) + 1  # lets the holder's own timeout error come first
+        call = _Forwarded(node, Relay(self._number, around.node, message), deadline, then)
+        self._forwarded[self._number] = call
+        self._send(call)
 
-    def _send(self, under: _Under) -> None:
-        under.sent_at = self._surroundings.now
-        self._surroundings.send(under.node, GATEWAY, under.relay)
+    def _send(self, call: _Forwarded) -> None:
+        call.sent_at = self._surroundings.now
+        self._surroundings.send(call.node, GATEWAY, call.relay)
 
     def on_relay(self, message: Relay) -> None:
-        """Once; who asks again is told what was told."""
+        """Runs a forwarded call once. A repeat gets the same answer."""
         asked = (message.node, message.number)
         if asked in self._answers:
             if (answer := self._answers[asked]) is not None:
@@ -80,38 +77,38 @@ class Relays:
         self._within(message.within, then)
 
     def on_relayed(self, message: Relayed) -> None:
-        under = self._under.pop(message.number, None)
-        if under is None:
+        call = self._forwarded.pop(message.number, None)
+        if call is None:
             return
         if message.error is not None:
-            under.then(StoreError.of(message.error))
+            call.then(StoreError.of(message.error))
         else:
-            under.then(message.reply if message.reply is not None else message.results)
+            call.then(message.reply if message.reply is not None else message.results)
 
     def tick(self) -> None:
         now = self._surroundings.now
-        for number, under in list(self._under.items()):
-            is_due = now - under.sent_at >= AGAIN_TICKS
-            if now >= under.deadline:
-                del self._under[number]
-                under.then(_lost(under, "did not answer by the deadline"))
-            elif is_due and not self._surroundings.is_connected(under.node):
-                del self._under[number]
-                under.then(_lost(under, f"is not connected to {node_name(self._surroundings.node)} any more"))
+        for number, call in list(self._forwarded.items()):
+            is_due = now - call.sent_at >= AGAIN_TICKS
+            if now >= call.deadline:
+                del self._forwarded[number]
+                call.then(_lost(call, "did not answer by the deadline"))
+            elif is_due and not self._surroundings.is_connected(call.node):
+                del self._forwarded[number]
+                call.then(_lost(call, f"is not connected to {node_name(self._surroundings.node)} any more"))
             elif is_due:
-                self._send(under)
+                self._send(call)
 
 
 def _not_connected(node: int, here: int, within: Within) -> StoreError:
     who = f"{node_name(node)}, which holds the transaction, is not connected to {node_name(here)}"
-    words = f"{who}: this was not done. Ask again; or begin anew, for what a node held is gone when it has died"
+    words = f"{who}: this was not done. Ask again, or begin anew, because a node that dies loses its transactions"
     return Unavailable(f"{words} (a fence makes that certain)", transaction=within.id)
 
 
-def _lost(under: _Under, why: str) -> StoreError:
-    within = under.relay.within
-    who = f"{node_name(under.node)}, which holds the transaction, {why}"
+def _lost(call: _Forwarded, why: str) -> StoreError:
+    within = call.relay.within
+    who = f"{node_name(call.node)}, which holds the transaction, {why}"
     if within.verb == COMMIT:
         return OutcomeUnknown(f"{who}: ask for the fate of the transaction, or fence it", transaction=within.id)
-    words = f"{who}; it is not committed, but that may have been done in it: do not ask for it again, roll it back"
+    words = f"{who}; it is not committed, but this request may have run in it: do not repeat it, but roll it back"
     return Unavailable(words, retryable=False, transaction=within.id)

@@ -1,19 +1,15 @@
-"""The interactive transactions that this gateway holds open for their clients.
+"""Holds this gateway's open interactive transactions (docs/architecture/5-shard-transactions.md).
 
-What a client asks in one may come to any node: it is passed on to the one whose gateway minted the id. There one thing
-is done after the other; the last answer is kept, for a client that numbers what it asks and lost it.
+Any node forwards a call to the gateway that minted the id. That gateway runs one call at a time, and keeps the last
+answer so that a client can repeat a numbered call.
 
-As in PostgreSQL, a statement that fails leaves nothing, and then nothing more is run until the client goes back to a
-savepoint, or rolls back. A transaction that its client left (`interactive_idle_ms`), or that grew old
-(`interactive_lives_ms`), is rolled back. How one ended is remembered for a while, for the client that comes late.
+As in PostgreSQL, a failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. A
+transaction is rolled back when it is idle for `interactive_idle_ms` or reaches `interactive_lives_ms`. Recent outcomes
+are remembered for late calls; a read-only commit has no other record.
 
-One that only read has no record but here: that it is committed is told of it for as long as this is remembered.
-
-*Invariants*: whatever is told of a transaction that was not committed, it never happens, but for OutcomeUnknown. After
-a fence was told here no commit of what only read is told, nor the other way round.
-*Left out*: definitions of tables, client keys.
-
-See docs/architecture/5-shard-transactions.md.
+*Invariants*: a transaction that ends with any error but OutcomeUnknown never commits. This gateway never reports both a
+successful fence and a commit for a read-only transaction.
+*Left out*: DDL and client keys.
 """
 
 from __future__ import annotations
@@ -50,7 +46,7 @@ from nodes.runtime.messages import CHANGED_NOTHING, GatewayTells
 from nodes.wire.protocol import COMMIT, ROLLBACK, Within
 
 MAX_OPEN = 1_000
-OPEN_OF_ONE_USER = 50  # but for user 0, a program that holds the cluster secret
+OPEN_OF_ONE_USER = 50  # user 0, a program that holds the cluster secret, has no limit of its own
 ENDS_KEPT = 1_000
 BEGIN_MS = 10_000
 
@@ -67,9 +63,9 @@ class Sessions:
         self.admit = admit
         self.open: dict[bytes, OpenTransaction] = {}
         self.relays = Relays(surroundings, self.within)
-        self._ends: dict[bytes, Reply | StoreError] = {}  # of those that were open, oldest first
+        self._ends: dict[bytes, Reply | StoreError] = {}  # recent outcomes, oldest first
 
-    # -- what clients ask
+    # -- calls of clients
 
     def begin(self, user: int, age: bytes, then: Callable[[Begun | StoreError], None]) -> None:
         Task(self._begin(user, age), then)
@@ -78,9 +74,9 @@ class Sessions:
         await self.attempts.draw(deadline_after(self.surroundings.now, BEGIN_MS))
         node, constants = ids.node_name(self.surroundings.node), self.surroundings.constants
         if len(self.open) >= MAX_OPEN:
-            raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, as many as it may; nothing happened")
+            raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened")
         if user and sum(each.user == user for each in self.open.values()) >= OPEN_OF_ONE_USER:
-            words = f"this user has {OPEN_OF_ONE_USER} transactions open at {node}, as many as one may: end one of them"
+            words = f"this user has {OPEN_OF_ONE_USER} transactions open at {node}, which is the limit: end one of them"
             raise TooManyRequests(f"{words}; nothing happened", constants.interactive_idle_ms // 1000)
         txn = self.attempts.mint(HOME, user)
         self.open[txn] = OpenTransaction(self, txn, age or ids.age_of(txn))
@@ -102,10 +98,10 @@ class Sessions:
         elif txn in self.open:
             self._within(self.open[txn], message, then)
         else:
-            then(self._told_late(txn, message.verb))
+            then(self._late_answer(txn, message.verb))
 
     def abandon(self, message: Within) -> None:
-        """Who asked this has gone before the answer came. The transaction is rolled back, unless it commits."""
+        """Handles a client that left before its answer: asks for a rollback, unless the call was the commit."""
         if message.verb != COMMIT:
             self.within(replace(message, verb=ROLLBACK, statements=[]), lambda end: None)
 
@@ -113,15 +109,15 @@ class Sessions:
         if message.seq and message.seq == open_.seq and message.verb == open_.verb:
             open_.call_again(then)
         elif message.seq and message.seq <= open_.seq:
-            then(BadRequest(f"what is asked is numbered in order: {message.seq} does not come after {open_.seq}"))
+            then(BadRequest(f"calls must be numbered in order: {message.seq} does not come after {open_.seq}"))
         elif open_.is_busy and not (message.verb == ROLLBACK and open_.may_roll_back):
-            words = "something else is under way in the transaction: one thing after the other; this was not done"
+            words = "something else is under way in the transaction: send one call at a time; this was not done"
             then(Conflict(words, sqlstate="55006", retryable=False))
         else:
             open_.call(message, then)
 
-    def _told_late(self, txn: bytes, verb: int) -> End:
-        """Of one that is not open: how it ended, if that is still known. To end it once more changes nothing."""
+    def _late_answer(self, txn: bytes, verb: int) -> End:
+        """Answers a call for a transaction that is not open. Repeating its commit or rollback is harmless."""
         end = self._ends.get(txn)
         if isinstance(end, Reply):
             words = "the transaction is committed: it is not open any more"
@@ -131,7 +127,7 @@ class Sessions:
         return self._not_open(txn, "no such transaction is open: it ended, or its node was started again", UNKNOWN)
 
     def _not_open(self, txn: bytes, words: str, outcome: str) -> StoreError:
-        words = f"{words}; its fate tells the rest"
+        words = f"{words}; ask for its fate to learn more"
         return TransactionAborted(words, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
 
     def on_ended(self, txn: bytes, end: Reply | StoreError) -> None:
@@ -141,13 +137,13 @@ class Sessions:
             del self._ends[next(iter(self._ends))]
 
     def on_fenced(self, txn: bytes) -> None:
-        """It is to be aborted for good. What is committing already is for its home to stop, unless it only read."""
+        """Rolls back a fenced transaction. Once a transaction that wrote is committing, only its home can stop it."""
         open_ = self.open.get(txn)
         if open_ is not None and open_.may_roll_back:
             open_.end_fenced()
 
     def state_of(self, txn: bytes) -> GatewayTells | None:
-        """What is known here of a transaction that was open here, with number 0; None: nothing."""
+        """Returns the state of an open or recent transaction (with question number 0), or None if it is unknown."""
         if txn in self.open:
             return GatewayTells(0, ACTIVE, f"it is open at {ids.node_name(self.surroundings.node)}")
         end = self._ends.get(txn)
@@ -157,7 +153,7 @@ class Sessions:
             return GatewayTells(0, COMMITTED, CHANGED_NOTHING)
         return None
 
-    # -- what shards say
+    # -- messages from shards
 
     def on_held(self, sender: int, message: Held) -> None:
         if (open_ := self.open.get(message.txn)) is not None:
@@ -176,7 +172,7 @@ class Sessions:
         for open_ in list(self.open.values()):
             open_.session.tick()
             if open_.may_roll_back and around.now - open_.begun_at >= age_ticks:
-                open_.expire(f"it was open for {age_ticks * TICK_MS // 1000} s, as long as one may be")
+                open_.expire(f"it was open for {age_ticks * TICK_MS // 1000} s, which is the limit")
             elif not open_.is_busy and not open_.is_over and around.now - open_.used_at >= idle_ticks:
-                open_.expire(f"nothing was asked in it for {idle_ticks * TICK_MS // 1000} s")
+                open_.expire(f"it was idle for {idle_ticks * TICK_MS // 1000} s")
         self.relays.tick()

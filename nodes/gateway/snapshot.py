@@ -1,10 +1,7 @@
-"""A request that only reads: one timestamp, no locks, every shard read at it.
+"""Reads all shards of a read-only request at one timestamp, without locks (docs/architecture/5-shard-transactions.md).
 
-The timestamp is drawn, or one of the past, which none is that lies after all that were drawn: what this gateway has
-heard of tells, or a fresh one. A past that is closed is read nearby, if it can be. Else the leaders are asked, and a
-shard that changes its leader again at the same timestamp.
-
-See docs/architecture/5-shard-transactions.md.
+The timestamp is fresh from the oracle, or a past one that the oracle is known to have reached. Replicas serve a past
+timestamp if it is closed. Otherwise the leaders do, and after a leader change the read is resent at the same timestamp.
 """
 
 from __future__ import annotations
@@ -33,19 +30,17 @@ class _Part:
         self.sent_at = 0
 
 
-Rows = dict[str, msgspec.Raw]  # of each shard, encoded as in SnapshotRows
+Rows = dict[str, msgspec.Raw]  # each shard's rows, encoded as in SnapshotRows
 
 
 def nowhere_near(ts: int, then: Callable[[Rows | None], None]) -> bool:
-    """For a run that asks the leaders alone."""
+    """Declines every follower read, so that the run asks only leaders."""
     return False
 
 
 class SnapshotRun:
-    """`then(ts, rows by shard, error)` once; an error whose sqlstate is "" and code "stale" asks for fresh plans.
-
-    `near(ts, then)` is asked for the rows of a past; True: it will tell them, or None if the leaders are to be asked.
-    """
+    """Calls `then(ts, rows by shard, error, stale)` once. `stale` is -1, or the catalog version of a shard that refused
+    the plan. `near(ts, then)` returns True if it tries replicas; it later passes their rows, or None if they failed."""
 
     def __init__(
         self,
@@ -65,14 +60,14 @@ class SnapshotRun:
         self._deadline = deadline
         self._then = then
         self._as_of = as_of
-        self._ts = self._newest = 0  # to read at; that was drawn
-        self._is_early = False  # the oracle has not come to the time that is asked for
+        self._ts = self._newest = 0  # the timestamp to read at, and the newest one drawn
+        self._is_early = False  # the oracle has not reached `as_of` yet
         self._near = near
         self._user = user
         self._is_near = False
 
     def begin(self, heard: int) -> None:
-        """`heard`: the newest oracle value that is known here."""
+        """`heard` is the newest timestamp that this gateway has seen."""
         if self._as_of is not None and 0 < self._as_of.ts <= heard:
             self._on_timestamp(heard)
         else:
@@ -100,7 +95,7 @@ class SnapshotRun:
             self._end(Unavailable(f"{message.shard} could not serve the snapshot by the deadline; nothing was changed"))
 
     def give_up(self) -> None:
-        """Nobody waits for it any more."""
+        """Cancels the read at the leaders that have not answered."""
         self.is_over = True
         for shard, part in self._parts.items():
             if part.sent_to and part.rows is None:
@@ -122,7 +117,7 @@ class SnapshotRun:
 
     def _what_is_missing(self) -> str:
         if self._newest and not self._ts:
-            return f"the oracle had come to {self._newest} by the deadline, and not to what as_of names"
+            return f"the oracle had reached only {self._newest} by the deadline, which is before as_of"
         silent = [shard for shard, part in self._parts.items() if part.rows is None] if self._ts else ["c1"]
         why = "; ".join(map(self._surroundings.silence_of, silent))
         return f"no {'rows' if self._ts else 'timestamp'} by the deadline: {why}"

@@ -30,10 +30,10 @@ from nodes.sql.prepare import permitted, prepare
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.storage.merge import results_of
 
-MOST_CHARACTERS = 1_000  # of texts that have no plan yet; measured: 10 ms at most
-MOST_PARAMETERS = 2_000  # of all statements; measured: 2 ms
-MOST_BYTES = 32 << 10  # of rows that are merged on the loop; measured: 2 ms
-PATIENCE_MS = 5.0  # for the functions that are called meanwhile
+MOST_CHARACTERS = 1_000  # the loop plans this much uncached text; measured: 10 ms at most
+MOST_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
+MOST_BYTES = 32 << 10  # the loop merges this many bytes of rows; measured: 2 ms
+PATIENCE_MS = 5.0  # the time budget of SQL functions on the loop
 
 _encode = msgpack.Encoder().encode
 

@@ -1,4 +1,4 @@
-"""What the gateway's parts need of the node around them; nodes/replicas/driver.py gives it."""
+"""Defines what the gateway needs from its node. nodes/replicas/driver.py implements it."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from nodes.runtime.world import World
 
 
 class Surroundings(Protocol):
-    """`now` counts ticks; `shards` is the number of user shards, `coordinators` that of coordinator groups; `boot`
-    names this life of the node."""
+    """`now` counts ticks, `boot` the node's starts, `shards` user shards, and `coordinators` coordinator groups."""
 
     node: int
     boot: int
@@ -32,30 +31,30 @@ class Surroundings(Protocol):
     def send(self, node: int, target: str, message: Any) -> None: ...
 
     def to_leader(self, group: str, message: Any) -> int:
-        """The node it was sent to, 0: no leader is known and nothing left."""
+        """Sends to the group's leader and returns its number. Returns 0 and sends nothing if no leader is known."""
 
     def leader_of(self, group: str) -> int: ...
 
     def members_of(self, group: str) -> tuple[int, ...]:
-        """() for a group that is none."""
+        """Returns () for an unknown group."""
 
     def is_connected(self, node: int) -> bool:
-        """True of this node itself."""
+        """A node counts as connected to itself."""
 
     def applied_slot(self, group: str) -> int:
-        """Of the replica here; -1: there is none."""
+        """Returns the applied slot of the local replica, or -1 if there is no replica."""
 
     def silence_of(self, group: str) -> str:
-        """Why there may be no answer from it, in words."""
+        """Explains why the group might not answer, for an error message."""
 
     def on_hint(self, group: str, refused_by: int, leader: int) -> None: ...
 
     def clock_ms(self) -> int:
-        """This node's wall clock."""
+        """Returns this node's wall-clock time."""
 
     def note(self, step: str, txn: bytes, group: str, detail: Any = None) -> None: ...
 
     def work(self, work: Work, user: int, deadline: int, then: Then) -> Callable[[], None]:
-        """Have a helper process do it, on the store of `s0` as it is now; see nodes/core/host.py."""
+        """Runs `work` in a helper process, on the current store of `s0` (see nodes/core/host.py)."""
 
     def timestamp(self, then: Callable[[int], None]) -> None: ...

@@ -1,4 +1,4 @@
-"""Coroutines without an event loop, so that a request reads from top to bottom and the simulator can still run it.
+"""Runs coroutines without an event loop, so that a request reads from top to bottom and the simulator can still run it.
 
 A task runs at once until it awaits a future, and continues within the call that resolves that future. A StoreError is a
 result. Any other exception is a bug: it propagates to the caller and ends the node.

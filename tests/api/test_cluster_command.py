@@ -107,11 +107,11 @@ def test_a_leader_is_transferred_by_names(cluster: FakeCluster) -> None:
 
 
 def test_what_the_cluster_refuses_is_logged_too(cluster: FakeCluster) -> None:
-    cluster.answers["transfer_leader"] = Unavailable("n2 is behind; the group is led as before")
+    cluster.answers["transfer_leader"] = Unavailable("n2 is behind; the leader has not changed")
     with pytest.raises(CommandError, match="is behind"):
         run("transfer-leader", "s1", "n2")
     row = Operation.objects.get()
-    assert (row.outcome, row.words) == ("did_not_happen", "n2 is behind; the group is led as before")
+    assert (row.outcome, row.words) == ("did_not_happen", "n2 is behind; the leader has not changed")
 
 
 @pytest.mark.parametrize("node", ["second", "n", "-1"])

@@ -129,7 +129,7 @@ def test_what_does_not_go_with_it_is_refused(local_cluster: LocalCluster, made_a
         with pytest.raises(BadRequest, match="max_staleness_ms must lie"):
             client.query(ALL, max_staleness=7_200)
         for sql in (ALL, "UPDATE near SET value = 9"):
-            with pytest.raises(BadRequest, match="no token of this cluster"):
+            with pytest.raises(BadRequest, match="not a token of this cluster"):
                 client.execute_many([(sql, ())], session_token=2**63 - 1)
         assert client.query(ALL, as_of=made_at, session_token=made_at).session_token == made_at
 

@@ -80,7 +80,7 @@ def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, c
     local_cluster.pause(down)
     try:
         time.sleep(2)  # until its peers have heard nothing of it for longer than an election time-out
-        with pytest.raises(Unavailable, match="led as before"):
+        with pytest.raises(Unavailable, match="leader has not changed"):
             client.transfer_leader(group, down, timeout=1.0)
         count_up(client, local_cluster.shards)
         assert local_cluster.leader_of(group) == leader

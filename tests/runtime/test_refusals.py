@@ -58,7 +58,7 @@ def test_a_place_is_told_as_the_values_of_its_key_in_the_form_of_results(width: 
 
 def test_words_name_the_row_what_begins_alike_or_the_table() -> None:
     assert "needs the row (place, at, tag) = (it, 2026-01-02 00:00:00+00:00," in told(WOUNDED, 3)[1]
-    assert "needs what begins with (place) = (it) of visits" in told(WOUNDED, 1)[1]
+    assert "needs the key prefix (place) = (it) of visits" in told(WOUNDED, 1)[1]
     assert "needs table visits," in told(WOUNDED)[1]
 
 
@@ -84,7 +84,7 @@ def test_whose_time_was_up_without_anybody_in_its_way_hears_that() -> None:
 def test_who_was_planned_with_an_older_definition_hears_of_which_table() -> None:
     conflict, words = told(STALE, winner=b"")
     assert (conflict.table, conflict.cause) == ("visits", "table_changed")
-    assert "table visits was changed" in words
+    assert "table visits was altered or dropped" in words
 
 
 def test_long_values_are_cut_in_words_alone() -> None:
