@@ -1,1 +1,1 @@
-"""The TCP connections of a node, to other nodes and from clients."""
+"""This package manages a node's TCP connections to other nodes and from clients."""

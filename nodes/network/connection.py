@@ -1,13 +1,12 @@
-"""One TCP connection of a node, dialled or accepted: handshake, then whole messages in and batches of frames out.
+"""Runs one TCP connection of a node, dialled or accepted: the handshake, then messages in and batches of frames out.
 
-It knows nothing of peers and routes: its `Owner` says who may enter and takes what comes. What a stranger or a faulty
-peer sends is never an error of the node: the connection is closed with one line in the log.
+Its `Owner` decides who may connect and receives the messages. Bad input from the other end never crashes the node: the
+connection is closed, with one line in the log.
 
-*Invariants*: before the handshake is done nothing but a handshake is read, and nothing longer than it; after `close`
-or a refusal no message of this connection is delivered; what waits to be sent is bounded, and over the bound the
-connection is closed, so that one that reads slowly never holds up or fills the node.
-
-*Left out*: holding back the reading of a fast sender; the driver refuses what is too much for it.
+*Invariants*: until the handshake is done, only handshake frames of limited size are read. No message is delivered after
+`close` or a refusal. A connection is closed when its send buffer exceeds a limit, so a slow reader cannot block the
+node or exhaust its memory.
+*Left out*: backpressure on a fast sender. The driver refuses excess work instead.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from typing import Any, cast
 
 from nodes.errors import AuthenticationFailed
 from nodes.ids import node_name
-from nodes.network.throttled_log import Sparing
+from nodes.network.throttled_log import ThrottledLog
 from nodes.wire.frames import LENGTH_BYTES, MAX_HANDSHAKE_BYTES, FrameError, Splitter, encode_frame
 from nodes.wire.handshake import NODE, Full, Handshake, Hello, encode_refusal
 
@@ -32,26 +31,26 @@ _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Of all connections of a transport. Times in seconds."""
+    """These limits apply to all connections of a transport."""
 
     connect_s: float = 2.0
     handshake_s: float = 3.0
-    closing_s: float = 2.0  # for what was sent before a close to be read by the other end
+    closing_s: float = 2.0  # after a close, the other end has this long to read the remaining data
     retry_first_s: float = 0.05
     retry_most_s: float = 1.0
-    # Sent and not acknowledged for so long: dialled afresh. TCP's own repeats would come minutes after a partition.
+    # A node redials when data stays unacknowledged this long. TCP's own retries may take minutes after a partition.
     unacknowledged_s: float = 5.0
-    buffer_bytes: int = 64 << 20  # waiting to be sent on one connection
+    buffer_bytes: int = 64 << 20  # unsent data per connection
     strangers: int = 64  # accepted connections that have not proved a credential
-    clients: int = 1_000  # those that have, and are no node's
+    clients: int = 1_000  # authenticated connections that do not come from nodes
 
 
 class Owner(ABC):
-    """What a connection asks and tells; all calls come from the loop."""
+    """Receives the callbacks of connections, always on the event loop."""
 
     limits: Limits
     log: logging.Logger
-    refusals: Sparing
+    refusals: ThrottledLog
     sent_bytes: int
     received_bytes: int
 
@@ -60,27 +59,27 @@ class Owner(ABC):
 
     @abstractmethod
     def on_made(self, connection: Connection) -> None:
-        """There is a connection now; `on_ended` will be called for it."""
+        """Reports a new connection. `on_ended` will follow."""
 
     @abstractmethod
     def why_refused(self, connection: Connection, peer: Hello) -> str:
-        """Who has proved its credential, is it welcome? "" if so, else the reason. Full: it may come later."""
+        """Returns why an authenticated peer is refused, or "". Raises Full if the peer should try again later."""
 
     @abstractmethod
     def on_established(self, connection: Connection) -> None:
-        """The handshake is done; the owner calls `deliver_to` in it."""
+        """Reports that the handshake is done. The owner must call `deliver_to` here."""
 
     @abstractmethod
     def on_ended(self, connection: Connection, was_established: bool) -> None: ...
 
     @abstractmethod
     def on_output(self, connection: Connection) -> None:
-        """Something waits for `flush` now, where nothing did."""
+        """Reports that the connection's output queue is no longer empty and needs a `flush`."""
 
 
 class Connection(asyncio.Protocol):
-    """`send` and `close` are for the driver, the rest is between owner and loop. `expected` is the node dialled, 0 for
-    an accepted connection; `peer` is who it is, from the handshake, None before. All from the loop's thread."""
+    """`expected` is the dialled node, or 0 for an accepted connection. `peer` identifies the other end, and is None
+    until the handshake is done. Use a connection only on the loop's thread."""
 
     __slots__ = (
         "_decode",
@@ -114,11 +113,10 @@ class Connection(asyncio.Protocol):
     # -- for the driver
     @property
     def is_open(self) -> bool:
-        """Would what is sent now go out?"""
         return not self._is_closed
 
     def send(self, payload: bytes) -> None:
-        """Queue one message; it leaves with all else that is queued in this turn of the loop. Dropped when closed."""
+        """Queues a message for the write at the end of this turn of the loop. A closed connection drops it."""
         if self._is_closed:
             return
         if not self._output:
@@ -127,17 +125,17 @@ class Connection(asyncio.Protocol):
         self._output.append(payload)
 
     def close(self) -> None:
-        """What was sent before still goes out; nothing more comes in. The end is told as any other."""
+        """Sends the queued messages and stops receiving. The owner gets `on_ended` as usual."""
         self.flush()
         self._close()
 
     # -- for the owner
     def deliver_to(self, decode: Callable[[bytes], object], deliver: Callable[[Any], None], limit: int) -> None:
-        """From now on: bodies of up to `limit` bytes are decoded and delivered."""
+        """Starts to decode and deliver frames of up to `limit` bytes."""
         self._decode, self._deliver, self._splitter.limit = decode, deliver, limit
 
     def flush(self) -> None:
-        """Everything that waits leaves in one write."""
+        """Sends all queued messages in one write."""
         if self._is_closed or self._transport is None or not self._output:
             return
         data = b"".join(self._output)
@@ -149,19 +147,18 @@ class Connection(asyncio.Protocol):
             self.refuse(f"{waiting} bytes wait to be read by the other end")
 
     def drop(self) -> None:
-        """Close it at once, without a word to anybody."""
+        """Aborts the connection without a message or a log line."""
         self._close()
         if self._transport is not None:
             self._transport.abort()
 
     @property
     def descriptor(self) -> int:
-        """The number of its socket."""
-        assert self._transport is not None, "it was made"
+        assert self._transport is not None, "the connection has a socket"
         return int(self._transport.get_extra_info("socket").fileno())
 
     def refuse(self, reason: str, is_full: bool = False) -> None:
-        """Close with one line in the log. A dialler whose handshake is refused is told why."""
+        """Closes the connection and logs why. A dialler that is refused during the handshake gets the reason."""
         if self._is_closed:
             return
         warn = self._owner.log.warning if self.role == NODE else self._owner.refusals.warn
@@ -174,17 +171,17 @@ class Connection(asyncio.Protocol):
 
     @property
     def role(self) -> str:
-        """What the other end was let in as; "" before."""
+        """Returns the authenticated role of the other end, or "" during the handshake."""
         return self.peer.role if self.peer is not None else ""
 
     @property
     def secret(self) -> bytes:
-        """The one by which the other end was let in."""
+        """Returns the secret that the other end authenticated with."""
         return self._handshake.secret
 
     @property
     def name(self) -> str:
-        """Who it is, as far as known, for the log."""
+        """Describes the other end for the log."""
         address = self._transport.get_extra_info("peername") if self._transport else None
         place = "{}:{}".format(*address[:2]) if address else "nobody"
         if self.peer is None:
@@ -209,7 +206,7 @@ class Connection(asyncio.Protocol):
                 if body is None:
                     return
                 message = self._read(body)
-            except Exception as error:  # Whatever these bytes do to the decoder is their sender's fault.
+            except Exception as error:  # any error while decoding is the sender's fault
                 self.refuse(str(error) or type(error).__name__, isinstance(error, Full))
                 return
             if self._deliver is not None:
@@ -229,7 +226,7 @@ class Connection(asyncio.Protocol):
         self._owner.on_ended(self, was_established)
 
     def _read(self, body: bytes) -> object | None:
-        """The message in a body; None as long as the handshake goes on. Nothing of the driver is called in here."""
+        """Decodes a frame, or feeds it to the handshake and returns None. It never calls the driver."""
         if self._decode is None:
             self._shake_hands(body)
             return None
@@ -249,8 +246,7 @@ class Connection(asyncio.Protocol):
             self._turn_away(self._transport)
 
     def _turn_away(self, transport: asyncio.Transport) -> None:
-        """It was told why. The socket stays until the other end has closed its own: what it still sends would otherwise
-        cause a reset, by which it may lose these words."""
+        """Half-closes after a refusal. After a full close, more data would cause a reset that may lose the reason."""
         self._is_closed = True
         transport.write_eof()
         self._close_after(self._owner.limits.closing_s, transport.abort)
@@ -287,5 +283,5 @@ class Connection(asyncio.Protocol):
 
 
 def refuse_all(body: bytes) -> object:
-    """The decoder of a connection on which nothing may come."""
-    raise FrameError(f"{len(body)} bytes, where nothing is to be sent")
+    """Serves as the decoder of a connection that must not receive anything."""
+    raise FrameError(f"{len(body)} bytes arrived where none are expected")

@@ -1,9 +1,9 @@
-"""Which nodes there are besides this one, where they are dialled, and who may be listened to.
+"""Tracks the other nodes and their addresses, and decides whose messages are accepted.
 
-The founders stand in the configuration; who joined since, and who is gone, is in the roster of `s0`.
+The configuration lists the founders. The roster in `s0` lists the nodes that joined or were removed since.
 
-*Invariants*: a node that lost its data is a stranger under a known name; one that is gone is not heard any more, but is
-still told so for a while.
+*Invariants*: a node that lost its data counts as unknown, although its number is known. A removed node is ignored, but
+stays connected for a while so that it learns of its removal.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ GONE_S = 10.0
 
 
 class Dialler(Protocol):
-    """The transport."""
+    """The transport implements this interface."""
 
     def know(self, peer: int, address: Address) -> None: ...
 
@@ -30,7 +30,7 @@ class Dialler(Protocol):
 
 
 class KnownNodes:
-    """`addresses` by number; `later(seconds, then)` is the loop's; `founding()` is None before there is a cluster."""
+    """`later(seconds, then)` sets a timer. `founding()` is None until the cluster exists."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class KnownNodes:
         self._founding = founding
 
     def follow(self, roster: Roster, transport: Dialler) -> None:
-        """Dial who has joined; let go of who is gone, when it has had time to hear of that."""
+        """Dials the nodes that joined. Disconnects removed nodes after they have had time to learn of that."""
         self.roster = roster
         for facts in roster.joined:
             self.addresses[facts.number] = (facts.host, facts.port)
@@ -54,13 +54,13 @@ class KnownNodes:
                 self._later(GONE_S, lambda node=node: transport.forget(node))  # type: ignore[misc]
 
     def still_asking(self, asked: dict[int, NodeFacts], is_heard: Callable[[int], bool]) -> dict[int, NodeFacts]:
-        """Of those that `asked` to be let in, who is there and was neither let in nor removed since."""
+        """Returns the nodes that `asked` to join, are still connected, and were neither admitted nor removed."""
         settled = {facts.number for facts in self.roster.joined}.union(self.roster.gone)
         return {node: facts for node, facts in asked.items() if is_heard(node) and node not in settled}
 
     def heeded(self, node: int, incarnation: bytes | None, items: list[tuple[int, Any]]) -> list[tuple[int, Any]]:
-        """What of it is listened to: everything, if the node is known. Of one that joined while this node was away, who
-        the members of `s0` are, if they name it: else the two would never hear of each other."""
+        """Returns the messages to accept. From an unknown node, that is only a membership of `s0` that names the
+        sender. Without this exception, a node would never learn of one that joined while it was down."""
         if self.is_known(node, incarnation):
             return items
         return [item for item in items if self._introduces(node, incarnation, *item)]
@@ -71,7 +71,7 @@ class KnownNodes:
         return (node, incarnation) in [(facts.number, facts.incarnation) for facts in message.members.roster.joined]
 
     def is_known(self, node: int, incarnation: bytes | None) -> bool:
-        """Is it who was founded, or has joined, under this number?"""
+        """Returns whether this incarnation founded or joined the cluster under this number."""
         founding = self._founding()
         if founding is None or node in self.roster.gone:
             return False

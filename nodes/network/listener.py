@@ -1,14 +1,12 @@
-"""The door of a node: it takes connections from its port while there are file descriptors to spare.
+"""Accepts connections on a node's port while it has file descriptors to spare.
 
-Everything that a node does needs descriptors: the journal opens segments, the stores open connections to their files,
-and other nodes dial in. The system gives each new socket the lowest free number, so that number tells how many
-descriptors are in use.
+The journal, the stores and other nodes all need descriptors. The system gives each new socket the lowest free number,
+so that number shows how many are in use.
 
-*Invariants*: `FOR_FILES` descriptors stay free, whoever connects. `FOR_NODES` more are never given to clients. At most
-`most_strangers` connections have not proved the secret; when another one comes, the oldest of them is closed. A node or
-a client that knows the secret needs milliseconds for its handshake, so it is let in however many strangers wait.
-
-*Left out*: a limit for each user. The nodes know programs that have the secret; the web server knows the users.
+*Invariants*: `FOR_FILES` descriptors always stay free, and `FOR_NODES` more are never given to clients. At most
+`most_strangers` connections are unauthenticated; a new one displaces the oldest. A genuine handshake takes
+milliseconds, so it succeeds however many strangers wait.
+*Left out*: limits per user. Nodes authenticate programs, and only the web server authenticates users.
 """
 
 from __future__ import annotations
@@ -24,27 +22,27 @@ from collections.abc import Callable
 from nodes.network.connection import Connection
 
 BACKLOG = 1024
-AT_ONCE = 32  # accepted in one turn of the loop
+AT_ONCE = 32  # the most connections accepted in one turn of the loop
 FOR_FILES, FOR_NODES = 48, 24
 PAUSE_S = 0.1
-TOLD_EVERY_S = 10.0
+LOG_EVERY_S = 10.0
 _NONE_LEFT = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 def allow_most_descriptors() -> None:
-    """Raise this process's soft limit to its hard one."""
+    """Raises this process's soft limit to its hard limit."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def descriptors_left(lowest_free: int) -> int:
-    """By the soft limit as it is now, for an operator may change that of a running process."""
+    """Reads the soft limit each time, because an operator may change it for a running process."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 1 << 30 if soft == resource.RLIM_INFINITY else soft - lowest_free
 
 
-class Door:
-    """`make()` gives the protocol of each connection. All calls are on the loop."""
+class Listener:
+    """`make()` creates the protocol object of each connection. All calls run on the loop."""
 
     def __init__(self, make: Callable[[], Connection], most_strangers: int, log: logging.Logger) -> None:
         self._make = make
@@ -54,10 +52,10 @@ class Door:
         self._listening: list[socket.socket] = []
         self._entering: set[asyncio.Task[object]] = set()
         self._turned_away = 0
-        self._told_at = -TOLD_EVERY_S
+        self._logged_at = -LOG_EVERY_S
 
     def open(self, host: str, port: int) -> None:
-        """Listen; OSError if the port is taken or the host is no address of this machine."""
+        """Starts listening. Raises OSError if the port is taken or the host is not an address of this machine."""
         found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for family, address in dict.fromkeys((family, address) for family, _, _, _, address in found):
             listening = socket.create_server(address, family=family, backlog=BACKLOG)
@@ -66,7 +64,7 @@ class Door:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def close(self) -> None:
-        """May be called twice."""
+        """Stops listening. A second call does nothing."""
         while self._listening:
             listening = self._listening.pop()
             asyncio.get_running_loop().remove_reader(listening)
@@ -76,19 +74,19 @@ class Door:
     def port(self) -> int:
         return int(self._listening[0].getsockname()[1])
 
-    # -- who is in
+    # -- unauthenticated connections
 
-    def came(self, connection: Connection) -> None:
-        """It has not proved anything yet."""
+    def add_stranger(self, connection: Connection) -> None:
+        """Tracks a new connection, and drops the oldest stranger if there are too many."""
         self._strangers[connection] = None
         if len(self._strangers) > self._most_strangers:
             oldest = next(iter(self._strangers))
             del self._strangers[oldest]
             oldest.drop()
-            self._tell()
+            self._log_refusal()
 
-    def is_known(self, connection: Connection) -> None:
-        """It has proved the secret, or it is gone."""
+    def remove_stranger(self, connection: Connection) -> None:
+        """Stops tracking a connection that has authenticated or closed."""
         self._strangers.pop(connection, None)
 
     # -- accepting
@@ -106,7 +104,7 @@ class Door:
                 return
             if descriptors_left(accepted.fileno()) <= FOR_FILES:
                 accepted.close()
-                self._tell()
+                self._log_refusal()
             else:
                 self._let_in(accepted)
 
@@ -118,19 +116,19 @@ class Door:
         task.add_done_callback(self._entering.discard)
 
     def _pause(self, listening: socket.socket) -> None:
-        """The system as a whole has none left. Without a pause the loop would do nothing but try."""
+        """Stops accepting briefly when the system has no descriptors left. Otherwise the loop would spin."""
         loop = asyncio.get_running_loop()
         loop.remove_reader(listening)
         loop.call_later(PAUSE_S, self._resume, listening)
-        self._tell()
+        self._log_refusal()
 
     def _resume(self, listening: socket.socket) -> None:
         if listening.fileno() >= 0:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
-    def _tell(self) -> None:
-        """Strangers must not fill the log either."""
+    def _log_refusal(self) -> None:
+        """Counts a refused connection. It logs only now and then, so that strangers cannot fill the log."""
         self._turned_away += 1
-        if time.monotonic() - self._told_at >= TOLD_EVERY_S:
+        if time.monotonic() - self._logged_at >= LOG_EVERY_S:
             self._log.warning("%d connections turned away: too many wait for their handshake", self._turned_away)
-            self._told_at, self._turned_away = time.monotonic(), 0
+            self._logged_at, self._turned_away = time.monotonic(), 0

@@ -1,17 +1,16 @@
-"""The transport: which connections a node has, and how messages find the right one.
+"""Maintains a node's connections, and sends each message over the right one.
 
-Every node dials every other one and sends on what it dialled; it receives on what it accepted. So a pair of nodes has
-two connections, and neither end must agree with the other on which is the right one. Peers and clients come in at one
-port; the credential that they prove tells them apart.
+Every node dials every other. It sends on the connections that it dialled and receives on those that it accepted, so two
+nodes never have to agree on one connection. Peers and clients share a port and differ by their credentials.
 
-*Invariants*: a peer's messages come from its newest connection only, in the order in which they were sent, each at
-most once (while a credential is replaced, the last ones of the connection before may come between them); what is
-queued in one turn of the loop for one connection leaves in one write, and all that goes to clients leaves before what
-goes to peers, so that a client told of an id (`Named`) is told before anybody acts on it;
-`on_peer_lost` comes once per break, though both connections usually break together; a peer's identity is the proved
-one. Whether its incarnation is the founded one is the node's to judge (`incarnations`).
-
-*Left out*: delivery. What is sent to a peer that is not connected is gone; the cores repeat what matters.
+*Invariants*:
+- A peer's messages come only from its newest connection, in order and at most once. During a credential rotation, the
+  last messages of the previous connection may be interleaved with them.
+- Each connection gets one write per turn of the loop, clients before peers. So an attempt's id (`Named`) leaves for the
+  client before any peer can act on the attempt.
+- `on_peer_lost` is called once per outage, although both connections usually break.
+- A peer's identity is authenticated. The node, not the transport, checks its incarnation (`incarnations`).
+*Left out*: reliable delivery. A message to a disconnected peer is dropped, and the state machines retransmit.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ from typing import Any
 
 from nodes.ids import node_name
 from nodes.network.connection import Connection, Limits, Owner, refuse_all
-from nodes.network.listener import FOR_FILES, FOR_NODES, Door, descriptors_left
-from nodes.network.throttled_log import Sparing
+from nodes.network.listener import FOR_FILES, FOR_NODES, Listener, descriptors_left
+from nodes.network.throttled_log import ThrottledLog
 from nodes.wire.credentials import NODE, Secrets, lines_of
 from nodes.wire.frames import FORMAT, MAX_CLIENT_BYTES, MAX_NODE_BYTES
 from nodes.wire.handshake import (
@@ -51,14 +50,14 @@ LOOK_EVERY_S = 2.0
 
 
 class Transport(Owner):
-    """All calls and all handlers are on the loop that ran `start`; handlers are called from within the reading.
+    """All calls and handlers run on the loop that ran `start`. Handlers are called directly while reading.
 
-    `addresses`: of all nodes known from the start, by number, this one may be among them. Any node with the credential
-    may come in, for it may want to join; one that is `gone` is told so and nothing else, which it hears by `on_removed`
-    (set before `start`). `decode` turns a peer's frame into the list that `on_peer_message` gets; `decode_client`
-    (default: the same) a client's into what `on_client_message` gets; whatever they raise closes the connection; what a
-    handler raises is the node's own and goes to the loop's exception handler. `on_peer_up`: sending reaches the peer
-    from now on. `on_client_lost` is called once for each client connection, whoever closed it.
+    `addresses` has the initially known nodes, and may include this one. Any node with the credential may connect,
+    because it may want to join. A `gone` node receives only a notice, which calls its `on_removed` (set it before
+    `start`). `decode` decodes a peer's frame for `on_peer_message`, and `decode_client` (by default the same) a
+    client's. An exception in a decoder closes the connection; one in a handler goes to the loop's exception handler.
+    After `on_peer_up`, `send` reaches the peer. `on_client_lost` is called once per connection, whichever end closed
+    it.
     """
 
     def __init__(
@@ -84,8 +83,8 @@ class Transport(Owner):
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self.limits = limits or Limits()
-        self.log, self.refusals = log, Sparing(log)
-        self.incarnations: dict[int, bytes] = {}  # of each peer, as its newest connection says
+        self.log, self.refusals = log, ThrottledLog(log)
+        self.incarnations: dict[int, bytes] = {}  # from each peer's newest connection
         self.gone: set[int] = set()
         self.on_removed: Callable[[], None] = lambda: None
         self.sent_bytes = self.received_bytes = 0
@@ -100,33 +99,33 @@ class Transport(Owner):
         self._on_client_message = on_client_message
         self._on_client_lost = on_client_lost
         self._rng, self._entropy = rng or random.Random(), entropy
-        self._connections: dict[Connection, None] = {}  # all there are, in the order of their beginning
+        self._connections: dict[Connection, None] = {}  # all connections, oldest first
         self._outgoing: dict[int, Connection] = {}
-        self._outdated: set[Connection] = set()  # of these: another one is dialled to take their place
+        self._outdated: set[Connection] = set()  # outgoing connections whose replacement is being dialled
         self._incoming: dict[int, Connection] = {}
         self._is_lost: dict[int, bool] = {}
         self._clients_to_flush: list[Connection] = []
         self._peers_to_flush: list[Connection] = []
         self._is_flush_due = self._is_started = self._is_stopped = False
-        self._door, self.clients = Door(partial(Connection, self), self.limits.strangers, log), 0
+        self._listener, self.clients = Listener(partial(Connection, self), self.limits.strangers, log), 0
         self._retry_now: dict[int, asyncio.Event] = {}
         self._diallers: dict[int, asyncio.Task[None]] = {}
 
     async def start(self) -> None:
-        """Listen (OSError if the port is taken) and begin to dial."""
+        """Starts listening and dialling. Raises OSError if the port is taken."""
         loop = asyncio.get_running_loop()
-        self._door.open(*self._listen)
+        self._listener.open(*self._listen)
         self._is_started = True
         self._look_at_credentials()
         self._retry_now = {peer: asyncio.Event() for peer in self._addresses}
         self._diallers = {peer: loop.create_task(self._keep_dialling(peer)) for peer in self._addresses}
 
     async def stop(self) -> None:
-        """Send what is queued, close everything. No handler is called any more."""
+        """Sends the queued messages and closes all connections. No handler is called afterwards."""
         self.flush()
         self._is_stopped = True
         self._looking.cancel()
-        self._door.close()
+        self._listener.close()
         connections = list(self._connections)
         for connection in connections:
             connection.close()
@@ -138,22 +137,22 @@ class Transport(Owner):
 
     @property
     def port(self) -> int:
-        """The port listened on, the one the system chose if 0 was asked for."""
+        """Returns the listening port, which the system chose if 0 was requested."""
         assert self._is_started, "the transport is not started"
-        return self._door.port
+        return self._listener.port
 
     def peers(self) -> list[int]:
         """Returns the numbers of the other nodes."""
         return list(self._addresses)
 
     def send(self, peer: int, payload: bytes) -> None:
-        """Queue one frame; dropped if the peer is not connected."""
+        """Queues one frame, or drops it if the peer is not connected."""
         connection = self._outgoing.get(peer)
         if connection is not None:
             connection.send(payload)
 
     def flush(self) -> None:
-        """Write what is queued now, clients first. Otherwise it leaves at the end of this turn of the loop."""
+        """Writes the queued frames now, clients first, instead of at the end of this turn of the loop."""
         self._is_flush_due = False
         clients, self._clients_to_flush = self._clients_to_flush, []
         peers, self._peers_to_flush = self._peers_to_flush, []
@@ -163,7 +162,7 @@ class Transport(Owner):
             connection.flush()
 
     def know(self, peer: int, address: Address) -> None:
-        """Another node that is there to be dialled, or one that is somewhere else now."""
+        """Adds a node to dial, or updates its address."""
         if peer == self._node or self._addresses.get(peer) == address:
             return
         is_new = peer not in self._addresses
@@ -174,7 +173,7 @@ class Transport(Owner):
             self._diallers[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
 
     def forget(self, peer: int) -> None:
-        """The node is gone: it is neither dialled nor listened to any more."""
+        """Stops dialling a removed node and accepting its messages."""
         self.gone.add(peer)
         if self._addresses.pop(peer, None) is not None and peer in self._diallers:
             self._diallers.pop(peer).cancel()
@@ -184,14 +183,14 @@ class Transport(Owner):
             self._dismiss(incoming)
 
     def is_connected(self, peer: int) -> bool:
-        """Would `send` reach for it?"""
+        """Returns whether this node has a connection on which to send to the peer."""
         return peer in self._outgoing
 
     def is_heard(self, peer: int) -> bool:
-        """Does it have a connection to this node?"""
+        """Returns whether the peer has a connection on which it sends to this node."""
         return peer in self._incoming
 
-    # -- what connections ask and tell
+    # -- callbacks of connections
     def begin_handshake(self, is_dialler: bool) -> Handshake:
         nonce = self._entropy(NONCE_BYTES)
         mine = Hello(FORMAT, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._vocabulary)
@@ -203,7 +202,7 @@ class Transport(Owner):
         if self._is_stopped:
             connection.close()
         elif not connection.expected:
-            self._door.came(connection)
+            self._listener.add_stranger(connection)
 
     def why_refused(self, connection: Connection, peer: Hello) -> str:
         if peer.role != NODE:
@@ -219,12 +218,12 @@ class Transport(Owner):
 
     def _refuse_if_full(self, connection: Connection) -> None:
         if self.clients >= self.limits.clients:
-            raise Full(f"{node_name(self._node)} has {self.clients} connections of clients, as many as it may")
+            raise Full(f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit")
         if descriptors_left(connection.descriptor) <= FOR_FILES + FOR_NODES:
             raise Full(f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes")
 
     def on_established(self, connection: Connection) -> None:
-        self._door.is_known(connection)
+        self._listener.remove_stranger(connection)
         peer = connection.peer
         assert peer is not None, "an established connection has a peer"
         if peer.role != NODE:
@@ -241,7 +240,7 @@ class Transport(Owner):
     def on_ended(self, connection: Connection, was_established: bool) -> None:
         del self._connections[connection]
         self._outdated.discard(connection)
-        self._door.is_known(connection)
+        self._listener.remove_stranger(connection)
         if was_established and connection.peer is not None and connection.peer.role != NODE:
             self.clients -= 1
         if self._is_stopped or not was_established or connection.peer is None:
@@ -253,7 +252,7 @@ class Transport(Owner):
         current = self._outgoing if connection.expected else self._incoming
         if current.get(peer) is connection:
             del current[peer]
-            self._tell_lost(peer)
+            self._report_lost(peer)
 
     def on_output(self, connection: Connection) -> None:
         is_peer = connection.peer is not None and connection.peer.role == NODE
@@ -262,9 +261,9 @@ class Transport(Owner):
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self.flush)
 
-    # -- credentials that are replaced
+    # -- credential rotation
     def _look_at_credentials(self) -> None:
-        """Close what was made by a secret that has ended, and dial anew where it was made by one that will end."""
+        """Closes connections whose secret was revoked, and redials those that still use the previous secret."""
         self._looking = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_at_credentials)
         accepted = {role: lines_of(text) for role, text in self._secrets().items()}
         for connection in list(self._connections):
@@ -288,7 +287,7 @@ class Transport(Owner):
         self._on_peer_up(peer)
 
     def _dismiss(self, connection: Connection) -> None:
-        """The last that a removed node hears."""
+        """Notifies a node that it was removed, and closes its connection."""
         connection.deliver_to(refuse_all, lambda _: None, 0)
         connection.send(encode_removed())
         connection.flush()
@@ -309,19 +308,19 @@ class Transport(Owner):
         self._incoming[peer] = connection
         if older is not None and older.secret == connection.secret:
             older.refuse("the peer has opened a newer one")
-            self._tell_lost(peer)  # else it has replaced its credential, and closes the older one behind its last words
+            self._report_lost(peer)  # with a new secret, the peer instead closes the older connection itself
         self._is_lost[peer] = False
         if peer in self._retry_now:
-            self._retry_now[peer].set()  # Who dials is there to be dialled.
+            self._retry_now[peer].set()  # a peer that dials us is up, so we dial it at once
 
-    def _tell_lost(self, peer: int) -> None:
+    def _report_lost(self, peer: int) -> None:
         if not self._is_lost.get(peer, True):
             self._is_lost[peer] = True
             self._on_peer_lost(peer)
 
     # -- dialling
     async def _keep_dialling(self, peer: int) -> None:
-        """Have a connection to the peer, or try to, until `stop`."""
+        """Keeps a connection to the peer until `stop`, and redials with backoff."""
         delay_s = self.limits.retry_first_s
         while not self._is_stopped and peer in self._addresses:
             self._retry_now[peer].clear()
@@ -332,11 +331,11 @@ class Transport(Owner):
                     await self._retry_now[peer].wait()
 
     async def _dial(self, peer: int) -> bool:
-        """One connection from its beginning to its end; True if it was established meanwhile."""
+        """Dials, and waits for the connection to end. Returns whether its handshake succeeded."""
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(self.limits.connect_s):
                 _, connection = await loop.create_connection(partial(Connection, self, peer), *self._addresses[peer])
-        except (OSError, ValueError, OverflowError):  # A time-out, or no address. Not worth a line at every try.
+        except (OSError, ValueError, OverflowError):  # timeouts and failed lookups are too frequent to log
             return False
         return await asyncio.shield(connection.ended)

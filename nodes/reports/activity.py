@@ -1,11 +1,10 @@
-"""What a node did lately: how much in each second, and what changed; both bounded, for the status.
+"""Keeps a node's recent request counts and events for the status, in bounded memory.
 
-A change is noted by the node that it happened to (it began or ceased to lead a group, a replica of it stopped, its
-disk runs low, its clock was set) or that saw it (a connection to another node came or went). `merged_changes` puts
-together what several nodes saw of the same.
+A node notes its own changes (leadership, a stopped replica, low disk space, a clock step) and its connections to other
+nodes. `merged_changes` combines the reports of several nodes about the same change.
 
-Times are noted by the machine's steady clock, which nobody sets, and told by the wall clock as it is now: `ahead_ms` is
-how far that is ahead of the steady one. So what is told stays in order when a clock was set.
+Times are recorded on the monotonic clock, so that they stay in order when the wall clock is set. Reports convert them
+with `ahead_ms`, the wall clock's current offset from the monotonic one.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ CLOCK_SET = "clock set"
 
 
 class Counts:
-    """Committed, aborted and read requests of this gateway, in total and for each of the last seconds."""
+    """Counts this gateway's commits, aborts and reads, in total and for each recent second."""
 
     def __init__(self) -> None:
         self.totals = [0, 0, 0]
         self._current = [0, 0, 0]
         self._second = 0
         self._seconds: deque[list[int]] = deque(maxlen=SECONDS_KEPT)
-        self.causes: Counter[str] = Counter()  # of what was aborted
+        self.causes: Counter[str] = Counter()  # aborts by cause
         self.outcomes = {kind: {"committed": 0, "unavailable": 0} for kind in KINDS}
         self.durations = {kind: Histogram() for kind in KINDS}
         self.lock_waits = Histogram()
@@ -53,12 +52,12 @@ class Counts:
         self._current[kind] += 1
 
     def abort(self, cause: str) -> None:
-        """`cause` as in nodes/gateway/refusals.py."""
+        """Counts an abort. nodes/gateway/refusals.py lists the causes."""
         self.add(ABORTED)
         self.causes[cause] += 1
 
     def roll(self, steady_ms: int) -> None:
-        """Time has passed; called several times a second."""
+        """Closes the current second if it is over. Call it several times a second."""
         second = steady_ms // 1_000
         if second == self._second:
             return
@@ -70,18 +69,17 @@ class Counts:
         self._second = second
 
     def series(self, ahead_ms: int) -> list[list[int]]:
-        """[second of the wall clock, committed, aborted, read], of complete seconds, oldest first."""
+        """Returns [wall-clock second, committed, aborted, read] for each complete second, oldest first."""
         return [[second + ahead_ms // 1_000, *counts] for second, *counts in self._seconds]
 
 
 class Changes:
-    """The last changes that this node saw: {"at_ms", "kind", "node", "group", "words"}; `node` is whom it is about. The
-    first one is that it takes part itself, for the `boot`th time."""
+    """Keeps the latest changes that this node saw, beginning with its own start. A change's `node` is its subject."""
 
     def __init__(self, node: int, boot: int, steady_ms: Callable[[], int]) -> None:
         self._steady_ms = steady_ms
         self._changes: deque[dict[str, Any]] = deque(maxlen=CHANGES_KEPT)
-        self.note(STARTED, node, words=f"life {boot}")
+        self.note(STARTED, node, words=f"boot {boot}")
 
     def note(self, kind: str, node: int, group: str = "", words: str = "") -> None:
         change = {"at_ms": self._steady_ms(), "kind": kind, "node": node, "group": group, "words": words}
@@ -92,7 +90,7 @@ class Changes:
 
 
 def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
-    """The sums of all nodes' seconds, up to the last one that every node has completed."""
+    """Sums the series of all nodes, up to the last second that every node has completed."""
     listed = [one for one in series if one]
     if not listed:
         return []
@@ -105,12 +103,12 @@ def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
 
 
 def merged_changes(changes: dict[int, list[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """Newest first, each with `seen_by`: the nodes that saw it within a few seconds of each other."""
+    """Returns the changes, newest first. `seen_by` lists the nodes that saw one within a few seconds of each other."""
     every = sorted(
         ({**change, "seen_by": [node]} for node, listed in changes.items() for change in listed),
         key=lambda change: (change["at_ms"], change["seen_by"]),
     )
-    told: list[dict[str, Any]] = []
+    merged: list[dict[str, Any]] = []
     last: dict[tuple[Any, ...], dict[str, Any]] = {}
     for change in every:
         about = (change["kind"], change["node"], change["group"], change["words"])
@@ -120,5 +118,5 @@ def merged_changes(changes: dict[int, list[dict[str, Any]]]) -> list[dict[str, A
             same["seen_by"].append(change["seen_by"][0])
         else:
             last[about] = change
-            told.append(change)
-    return told[::-1][:CHANGES_KEPT]
+            merged.append(change)
+    return merged[::-1][:CHANGES_KEPT]

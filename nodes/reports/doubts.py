@@ -1,10 +1,9 @@
-"""What nodes tell of prepared transactions whose outcome a shard has not heard: two questions to all nodes.
+"""Reports transactions in doubt: a shard has prepared them and not learned the outcome. It changes no state.
 
-The first finds them: each shard's leader tells which it holds prepared, since when, with which locks, and who waits for
-those. The second asks about these alone: their gateways which shards take part, the replicas of their homes what is
-decided. Pure but for `driver`. Nothing is decided by what is told here.
+All nodes get two questions. First, each shard's leader lists its prepared transactions with their ages, locks and
+waiters. Second, their gateways report the participating shards, and the replicas of their homes report any decision.
 
-*Left out*: the values of locked keys (they may be personal data), and snapshots that wait.
+*Left out*: the values of locked keys, which may be personal data, and waiting snapshot reads.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from nodes.replicas.driver import Driver
 from nodes.requests import UNDECIDED, Decision, Doubt, LocksOn, Transaction
 from nodes.runtime.messages import DoubtFacts
 
-MOST_LOCKS, MOST_WAITING = 20, 20  # of one transaction at one shard are told
+MOST_LOCKS, MOST_WAITING = 20, 20  # a report lists this many per transaction and shard
 
 
 def of_node(driver: Driver) -> list[Transaction]:
-    """What this node's shards have prepared and not heard of."""
+    """Returns the transactions in doubt at the shards that this node leads."""
     now_us = driver.world.clock_us()
     found: dict[bytes, Transaction] = {}
     for group in driver.groups.values():
@@ -43,7 +42,7 @@ def of_node(driver: Driver) -> list[Transaction]:
 
 
 def _waiting(leading: Leadership) -> dict[bytes, list[bytes]]:
-    """Who waits for whom, oldest first; of several that one waits for, one."""
+    """Maps each blocker to its waiters, oldest first. A waiter with several blockers appears under only one."""
     locks, found = leading.participant.locks, dict[bytes, list[bytes]]()
     for txn in locks.waiting():
         if (blocker := locks.blocker_of(txn)) is not None:
@@ -66,14 +65,14 @@ def _name(driver: Driver, table: int) -> str:
 
 
 def facts_of(driver: Driver, txns: Iterable[bytes]) -> list[DoubtFacts]:
-    """What this node's gateway and its replicas of the homes know of each."""
+    """Returns what this node's gateway and coordinator replicas know about each transaction."""
     wanted = list(txns)
     slots = driver.trace.decisions(wanted)
     return [DoubtFacts(txn, driver.trace.shards_of(txn), _decision(driver, txn, slots.get(txn))) for txn in wanted]
 
 
 def _decision(driver: Driver, txn: bytes, at: tuple[str, int] | None) -> Decision | None:
-    """`at`: the ballot and slot, if they are remembered."""
+    """`at` is the decision's ballot and slot, if the trace still has them."""
     home = ids.home_of(txn)
     group = driver.groups.get(ids.group_code(home))
     if group is None or not isinstance(group.machine, Coordinator):
@@ -90,7 +89,7 @@ def _decision(driver: Driver, txn: bytes, at: tuple[str, int] | None) -> Decisio
 
 
 def complete(found: list[Transaction], answers: dict[int, Any]) -> None:
-    """Add what the second question brought. `answers` are NodeDoubtsAre, by node."""
+    """Adds the answers to the second question, which are NodeDoubtsAre by node."""
     by_id = {each.id: each for each in found}
     for _, answer in sorted(answers.items()):
         for facts in answer.facts:
@@ -104,7 +103,7 @@ def complete(found: list[Transaction], answers: dict[int, Any]) -> None:
 
 
 def _joined(one: Decision | None, other: Decision | None) -> Decision | None:
-    """The same decision, as several replicas hold it."""
+    """Merges the reports of two replicas about the same decision."""
     if one is None or other is None:
         return one or other
     one.held_by = sorted({*one.held_by, *other.held_by})

@@ -1,6 +1,6 @@
-"""What clients are told of tables and shards, in the value types of `nodes.requests`.
+"""Lists tables and shards for clients, in the types of `nodes.requests`.
 
-*Left out*: what a CHECK says (a definition keeps it in the engine's dialect), and the catalog's own table.
+*Left out*: the expressions of CHECKs, which are stored in the engine's dialect, and the catalog's own table.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MOST_TABLES = 500
 
 
 def tables(catalog: Catalog, asked: AskTables) -> list[Table]:
-    """The page of the catalog that was asked for, never more than MOST_TABLES."""
+    """Returns the requested page of the catalog, with at most MOST_TABLES tables."""
     if asked.name:
         found = catalog.users.get(asked.name)
         return [] if found is None else [_table(found)]
@@ -30,7 +30,7 @@ def tables(catalog: Catalog, asked: AskTables) -> list[Table]:
 
 
 def shards(around: Surroundings) -> list[Shard]:
-    """Every shard, `s0` first."""
+    """Returns every shard, `s0` first."""
     numbers = range(1, around.shards + 1)
     slots = {f"s{number}": [slots_of_shard(number, around.shards)] for number in numbers}
     return [_shard(name, owned, around) for name, owned in {"s0": [], **slots}.items()]

@@ -1,6 +1,6 @@
-"""The notes of programs: what they did elsewhere for a transaction, such as in their own databases, for its trace.
+"""Checks the notes that programs add to traces about their work elsewhere, such as in their own databases.
 
-*Invariants*: a note decides nothing, and its size is bounded. Of one message all notes are kept, or none.
+*Invariants*: a note decides nothing, and its size is bounded. A message's notes are kept all together or not at all.
 *Left out*: whether a note is true. A program's clock may differ from those of the nodes.
 """
 
@@ -11,12 +11,12 @@ from nodes.errors import BadRequest, NotFound, StoreError
 from nodes.gateway.ownership import PROGRAM, foreign
 from nodes.requests import MOST_NOTES, Note, Step
 
-MOST_CHARACTERS = 200  # of each text
+MOST_CHARACTERS = 200  # limits each text in a note
 LAST_US = 253_402_300_800_000_000  # the year 10000, which no page can show
 
 
 def steps_of(notes: list[Note], cluster_id: bytes, user: int) -> list[tuple[bytes, Step]]:
-    """Each with the transaction that it is about. Raises a StoreError if one of them is refused."""
+    """Returns (transaction, step) for each note. Raises a StoreError if any note is refused."""
     if len(notes) > MOST_NOTES:
         raise BadRequest(f"at most {MOST_NOTES} notes are taken at once, not {len(notes)}; none was kept")
     return [_step_of(note, cluster_id, user) for note in notes]
@@ -38,9 +38,9 @@ def _refusal(txn: bytes, note: Note, cluster_id: bytes, user: int) -> StoreError
     if user != PROGRAM and (refusal := foreign(txn, user)):
         return refusal
     if not 0 < note.at_us < LAST_US:
-        return BadRequest(f"{note.at_us} is no time in microseconds since 1970; no note was kept")
+        return BadRequest(f"{note.at_us} is not a time in microseconds since 1970; no note was kept")
     if not note.step or not note.group:
-        return BadRequest("a note names its step and its group; no note was kept")
+        return BadRequest("a note must name its step and its group; no note was kept")
     if max(map(len, (note.step, note.group, note.detail))) > MOST_CHARACTERS:
         return BadRequest(f"a text of a note has at most {MOST_CHARACTERS} characters; no note was kept")
     return None

@@ -1,4 +1,4 @@
-"""What a node knows of itself, and of the cluster when it asks the others: plain dictionaries.
+"""Builds the status of a node, and merges those of all nodes into the *wide* status, as plain dictionaries.
 
     {"node": 1, "cluster_id": "9f…", "boot": 3, "ready": true, "clock_ms": 17…,
      "waiting": [[4, "127.0.0.1:7104", "5c…"]], "leaving": [[2, 4]], "gone": [],
@@ -15,21 +15,22 @@
      "per_second": [[17…, 5, 0, 2]],
      "changes": [{"at_ms": 17…, "kind": "leads", "node": 2, "group": "s1", "words": "", "seen_by": [2]}]}
 
-`first_slot` is the first entry that the log still holds; `stores_taken_over` counts copies that other replicas sent
-because the log could not help any more; journal segments up to `released` are gone, or go with the next one.
-`compared_ago_ms`: so long ago the replicas of a shard compared some of their rows, and a majority agreed;
-`whole_compared_ago_ms`: so long ago they had compared them all; null: not since the nodes that led it began.
-`leader` is one that serves (its own first entry is applied), else None; `lag` counts entries behind the leader's
-chosen ones; `oldest_ms` is the age of the oldest transaction in doubt at any leader that serves. `since_ms`: when
-the other came, or when the asked node last heard it (its clock). `boot` counts lives of the node; `clock_ms` is its
-wall clock, and `clock_ahead_ms` how far that is ahead of the clock of the node that was asked, true to half of the
-question's way there and back. `refusal`: why the node refuses writes, if its disk makes it do so. The last six facts
-of a node that is not up are null. `members` are the voters of a
-group. `waiting`: number, address and incarnation of who asks to be let in; `leaving`: node and successor (0: whoever
-has room); in `nodes` are neither the waiting nor the gone. `requests` counts what gateways did in this life, of all
-nodes that answered, and `aborts` the aborted attempts among that by their cause (nodes/gateway/refusals.py).
-`per_second` (second, committed, aborted, read) and `changes` (nodes/reports/activity.py) come with a wide status only,
-as do `nodes` and the other nodes' groups; their times are by the clock of the node that was asked.
+Only a wide status has `nodes`, other nodes' groups, `per_second` (second, committed, aborted, read) and `changes`
+(activity.py). Their times use the answering node's wall clock, `clock_ms`.
+
+- `nodes` omits waiting and gone nodes. `since_ms` is when a node connected or, if it is down, was last heard. `boot`
+  counts its starts. `refusal` says why its disk makes it refuse writes. `clock_ahead_ms` is its clock's offset from the
+  answering node's, accurate to half a round trip. The last six fields are null for a node that is down.
+- `waiting` has the number, address and incarnation of each node that asks to join. `leaving` pairs a node with its
+  successor, or with 0 for any node with room.
+- A group's `leader` is null until it has applied its own first entry. `members` are the voters. `compared_ago_ms` is
+  the time since a majority of replicas agreed on a part of the rows, and `whole_compared_ago_ms` the time since they
+  finished comparing all rows. Each is null if that has not happened since the nodes that led the group started.
+- A replica's `lag` counts the chosen entries that it has not applied. `first_slot` is its oldest log entry.
+  `stores_taken_over` counts the store copies that it received because it could not catch up from the log.
+- `oldest_ms` is the age of the oldest transaction in doubt at any serving leader.
+- Journal segments up to `released` are deleted, at the latest when the next segment begins.
+- `requests` and `aborts` (by cause, see nodes/gateway/refusals.py) count since each answering node started.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ Status = dict[str, Any]
 
 
 def of_nothing() -> Status:
-    """Of a node that takes part in no cluster yet."""
+    """Returns the status of a node that is not part of a cluster yet."""
     nothing = dict.fromkeys(REQUESTS, 0)
     return {
         "groups": [],
@@ -68,7 +69,7 @@ def of_nothing() -> Status:
 
 
 def of_node(driver: Driver, wide: bool) -> Status:
-    """What this node's own replicas know."""
+    """Returns the status of this node's replicas and gateway."""
     live = len(driver.gateway.attempts.running) + len(driver.gateway.reads.running)
     own = {
         "groups": [_of_group(group) for group in driver.groups.values()],
@@ -141,7 +142,7 @@ def merged(
     since_ms: dict[int, int],
     members: dict[str, Members],
 ) -> Status:
-    """One picture of what the answering nodes said; the others are shown as not reached."""
+    """Merges the statuses of the nodes that answered, and shows the others as down."""
     nodes = [
         {
             "node": number,
@@ -175,7 +176,7 @@ def merged(
 
 
 def _seconds_by_our_clock(answer: Status) -> list[list[int]]:
-    """The node's own clock may be wrong, so its seconds are told by the clock of the node that was asked."""
+    """Shifts a node's series to our clock, because its own may be wrong."""
     ahead_s = round(answer.get("clock_ahead_ms", 0) / 1_000)
     return [[second - ahead_s, *counts] for second, *counts in answer["per_second"]]
 
@@ -192,13 +193,13 @@ def _merged_counts(counts: list[dict[str, int]]) -> dict[str, int]:
     return dict(sorted(total.items()))
 
 
-def told_of(facts: NodeFacts) -> tuple[int, str, str]:
-    """A node that asks to be let in, as an entry of `waiting`."""
+def waiting_entry(facts: NodeFacts) -> tuple[int, str, str]:
+    """Returns the entry in `waiting` for a node that asks to join."""
     return facts.number, f"{facts.host}:{facts.port}", facts.incarnation.hex()
 
 
 def newcomer(statuses: Iterable[Status], node: int) -> NodeFacts | None:
-    """What the node says of itself that asks any of these to be let in; None if none is asked."""
+    """Returns the facts of a joining node, or None if it has contacted none of these nodes."""
     for status in statuses:
         for number, address, incarnation in status["waiting"]:
             if number == node:
@@ -208,7 +209,7 @@ def newcomer(statuses: Iterable[Status], node: int) -> NodeFacts | None:
 
 
 def _merged_roster(statuses: dict[int, Status], known: set[int]) -> Status:
-    """What stands in `s0` of nodes: who is gone stays so; of who is leaving the leader of `s0` knows best."""
+    """Merges the nodes' views of the roster. A gone node stays gone; for leaving nodes, the leader of `s0` wins."""
     by_knowledge = sorted(statuses.values(), key=_leads_system)
     gone = sorted({node for status in by_knowledge for node in status["gone"]})
     leaving = {node: successor for status in by_knowledge for node, successor in status["leaving"] if node not in gone}
@@ -225,16 +226,16 @@ def _leads_system(status: Status) -> bool:
 
 
 def clock_ahead_ms(sent_ms: int, theirs_ms: int, received_ms: int) -> int:
-    """Their clock minus ours: they read theirs between our sending and receiving, at the middle as far as we know."""
+    """Returns their clock minus ours, assuming that they read theirs halfway through the round trip."""
     return theirs_ms - (sent_ms + received_ms) // 2
 
 
 def _facts(answer: Status | None) -> Status:
-    """What a node alone can tell."""
+    """Returns the fields that only the node itself knows."""
     if answer is None:
         return dict.fromkeys(("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms"))
     return {
-        "version": answer.get("version", "0.1.0"),  # which did not report it
+        "version": answer.get("version", "0.1.0"),  # 0.1.0 did not report its version
         "boot": answer["boot"],
         "ready": answer["ready"],
         "free_bytes": answer["journal"]["free_bytes"],

@@ -1,7 +1,7 @@
-"""What one node asks all the others on behalf of a client: the status, transactions, the trace of one.
+"""Asks all nodes for their status, metrics, workload or transactions on behalf of a client, and merges the answers.
 
-It waits for every node that is connected, at most WAIT_S, and tells what came and who was silent. Who let that time
-pass is asked again, and not waited for until it has said something: a node that hangs must not make every picture late.
+A survey waits up to WAIT_S for each connected node, and reports which nodes were silent. Later surveys still ask a
+silent node but do not wait for it until it answers again, so that one hanging node does not delay every report.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from nodes.wire.protocol import AskCommits, WorkloadIs, WorkloadQuestion
 from nodes.workload import Search, Workload
 
 WAIT_S = 0.75  # well below SILENCE_S, after which a client turns to another node
-REMARKABLE_TICKS = 20  # one a second: each costs every node a look through its ring
+REMARKABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer
 FATE_WAIT_MS = 1_000
 ANSWERS = (NodeStatusIs, NodeTransactionsAre, NodeTraceIs, NodeDoubtsAre, NodeCommitsAre, NodeMetricsAre, WorkloadIs)
 
@@ -46,7 +46,7 @@ Answers = dict[int, Any]
 
 
 class Around(Protocol):
-    """The node, as the survey needs it."""
+    """Defines what the survey needs from its node."""
 
     number: int
     addresses: dict[int, tuple[str, int]]
@@ -54,7 +54,7 @@ class Around(Protocol):
     def members(self) -> dict[str, Members]: ...
 
     def tell(self, peer: int, message: Any) -> None:
-        """Dropped if the peer is not connected."""
+        """Sends a message, or drops it if the peer is not connected."""
 
     def is_connected(self, peer: int) -> bool: ...
 
@@ -71,7 +71,7 @@ class Around(Protocol):
 
 
 class Survey:
-    """`driver()` is None until the cluster is founded. `time()`: seconds, of a clock that nobody sets."""
+    """`driver()` is None until the cluster is founded. `time()` returns monotonic seconds."""
 
     def __init__(self, around: Around, driver: Callable[[], Driver | None], time: Callable[[], float]) -> None:
         self._around, self._time = around, time
@@ -83,9 +83,9 @@ class Survey:
         self._began_at = self._time()
         self._came_at: dict[int, float] = {}
         self._heard_at: dict[int, float] = {}
-        self._silent: set[int] = set()  # connected, and did not answer in time; it may be late only
+        self._silent: set[int] = set()  # connected nodes that missed a deadline; they may only be slow
 
-    # -- what clients ask
+    # -- questions of clients
 
     def status(self, wide: bool, then: Callable[[dict[str, Any] | StoreError], None]) -> None:
         own = self._around.own_status(wide)
@@ -96,12 +96,12 @@ class Survey:
             then(own)
             return
 
-        def told(answers: Answers) -> None:
+        def gathered(answers: Answers) -> None:
             statuses = {node: answer.status for node, answer in answers.items()}
             since_ms = self._since(statuses)
             then(own | status.merged(statuses, self._around.addresses, since_ms, self._around.members()))
 
-        self._ask(AskNodeStatus, NodeStatusIs(0, own), told)
+        self._ask(AskNodeStatus, NodeStatusIs(0, own), gathered)
 
     def metrics(self, then: Callable[[list[Sample]], None]) -> None:
         """Collects the samples of all nodes that answer."""
@@ -125,9 +125,9 @@ class Survey:
         return WorkloadIs(question.number, Workload() if driver is None else self._workload.answer(driver, question))
 
     def newcomer(self, node: int, then: Callable[[NodeFacts | None], None]) -> None:
-        """What a node says of itself that asks any of the others, or this one, to be let in."""
+        """Finds the facts of a joining node, whichever node it has contacted."""
         own = NodeStatusIs(0, self._around.own_status(True))
-        self._ask(AskNodeStatus, own, lambda told: then(status.newcomer((each.status for each in told.values()), node)))
+        self._ask(AskNodeStatus, own, lambda got: then(status.newcomer((each.status for each in got.values()), node)))
 
     def transactions(
         self,
@@ -137,7 +137,7 @@ class Survey:
         then: Callable[[Transactions | StoreError], None],
         search: Search | None = None,
     ) -> None:
-        """The page of all nodes; BadRequest for a filter, limit or cursor that is none."""
+        """Reports a page merged from all nodes, or BadRequest for an invalid filter, limit or cursor."""
         driver = self._driver()
         try:
             transactions.check(which, limit, after)
@@ -149,7 +149,7 @@ class Survey:
             then(error)
             return
 
-        def told(page: Transactions) -> None:
+        def gathered(page: Transactions) -> None:
             if which == IN_DOUBT and page.transactions:
                 self._complete(driver, page, then)
             else:
@@ -158,22 +158,22 @@ class Survey:
         self._ask(
             lambda number: AskNodeTransactions(number, which, limit, after, search),
             _transactions(driver, AskNodeTransactions(0, which, limit, after, search)),
-            lambda answers: told(transactions.merged(answers, self._nodes(), which, limit, after)),
+            lambda answers: gathered(transactions.merged(answers, self._nodes(), which, limit, after)),
         )
 
     def _complete(self, driver: Driver, page: Transactions, then: Callable[[Transactions | StoreError], None]) -> None:
-        """Of those in doubt, what their gateways and homes know."""
+        """Adds what gateways and homes know about the transactions in doubt."""
         txns = [ids.from_text(each.id) for each in page.transactions]
 
-        def told(answers: Answers) -> None:
+        def gathered(answers: Answers) -> None:
             doubts.complete(page.transactions, answers)
             page.silent = sorted({*page.silent, *(node for node in self._nodes() if node not in answers)})
             then(page)
 
-        self._ask(lambda number: AskNodeDoubts(number, txns), _doubts(driver, AskNodeDoubts(0, txns)), told)
+        self._ask(lambda number: AskNodeDoubts(number, txns), _doubts(driver, AskNodeDoubts(0, txns)), gathered)
 
     def trace(self, text: str, then: Callable[[Trace | StoreError], None]) -> None:
-        """Every node's steps and the fate; NotFound for what is no id of this cluster."""
+        """Reports the steps from all nodes and the fate, or NotFound for an id that is not from this cluster."""
         driver = self._driver()
         if driver is None:
             then(not_founded())
@@ -195,7 +195,7 @@ class Survey:
                 lambda answers: then(transactions.merged_trace(text, known, answers, self._nodes())),
             )
 
-        driver.gateway.inquiries.ask_fate(text, False, FATE_WAIT_MS, on_fate)
+        driver.gateway.inquiries.ask_fate(text, fence=False, timeout_ms=FATE_WAIT_MS, then=on_fate)
 
     def list_commits(self, asked: AskCommits, then: Callable[[Commits | StoreError], None]) -> None:
         """Reports one page of a home's commits, NotFound for an unknown group, or BadRequest."""
@@ -216,10 +216,10 @@ class Survey:
         own = commits.of_node(driver, question(0))
         self._ask(question, own, lambda answers: then(commits.of_leader(asked.home, answers.values())))
 
-    # -- what happens
+    # -- messages and time
 
     def receive(self, peer: int, message: Any) -> bool:
-        """False: the message is none of the survey's."""
+        """Returns False if the message is not for the survey."""
         driver = self._driver()
         if isinstance(message, AskNodeStatus):
             self._around.tell(peer, NodeStatusIs(message.number, self._around.own_status(True)))
@@ -253,11 +253,11 @@ class Survey:
         self._silent.discard(peer)
 
     def on_heard(self, peer: int) -> None:
-        """It said something, whatever that was."""
+        """Records that any message has arrived from the peer."""
         self._heard_at[peer] = self._time()
 
     def tick(self) -> None:
-        """Now and then the steps of an attempt that was slow or aborted are fetched, before the rings move on."""
+        """Periodically fetches the steps of a slow or aborted attempt, before the ring buffers overwrite them."""
         self._ticks += 1
         driver = self._driver()
         record = driver.trace.take_remarkable() if driver and self._ticks % REMARKABLE_TICKS == 0 else None
@@ -281,7 +281,7 @@ class Survey:
         for node in peers:
             self._around.tell(node, message)
         self._around.later(WAIT_S, lambda: self._give_up(number))
-        self._tell_if_complete(number)
+        self._finish_if_complete(number)
 
     def _on_answer(self, peer: int, message: Any) -> None:
         self._silent.discard(peer)
@@ -293,23 +293,23 @@ class Survey:
             if isinstance(message, NodeStatusIs):
                 ahead_ms = status.clock_ahead_ms(sent_ms, message.status["clock_ms"], now_ms)
                 message.status["clock_ahead_ms"] = ahead_ms
-            self._tell_if_complete(message.number)
+            self._finish_if_complete(message.number)
 
-    def _tell_if_complete(self, number: int) -> None:
+    def _finish_if_complete(self, number: int) -> None:
         if self._silent.issuperset(self._missing(number)):
-            self._tell(number)
+            self._finish(number)
 
     def _give_up(self, number: int) -> None:
         if number in self._asked:
             self._silent.update(self._missing(number))
-            self._tell(number)
+            self._finish(number)
 
     def _missing(self, number: int) -> list[int]:
-        """Who is connected and has not answered."""
+        """Returns the connected nodes that have not answered."""
         answers, _, _, peers = self._asked[number]
         return [node for node in peers if node not in answers and self._around.is_connected(node)]
 
-    def _tell(self, number: int) -> None:
+    def _finish(self, number: int) -> None:
         answers, then, _, _ = self._asked.pop(number)
         then(answers)
 
@@ -317,8 +317,8 @@ class Survey:
         return sorted(self._around.addresses)
 
     def _since(self, answered: dict[int, Any]) -> dict[int, int]:
-        """Node -> when it came, if it answered; else when it was last heard. The clock may have been set since: so
-        how long ago that is counts."""
+        """Returns when each answering node connected, and when each other node was last heard. The times count back
+        from now, because the wall clock may have been set since."""
         now_ms, now = self._around.clock_ms(), self._time()
         known = {node: self._came_at if node in answered else self._heard_at for node in self._nodes()}
         return {node: now_ms - round(1_000 * (now - at.get(node, self._began_at))) for node, at in known.items()}

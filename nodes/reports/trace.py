@@ -1,14 +1,13 @@
-"""What a node remembers of transactions, for people who ask later: a ring of events, and records of its own attempts.
+"""Records recent transactions for diagnosis: a ring buffer of events, and a record of each of this gateway's attempts.
 
-State machines note events into the ring; an attempt's own steps are kept with the record of the attempt. The slow and
-the aborted are remarkable: some of them, the survey asks all nodes about in good time, and their steps at the shards
-are kept with the record too, for when the rings have moved on. Statements are kept as text, their parameters as
-types only: values may be personal data. What programs note (nodes/reports/notes.py) has a ring of its own, so that it
-takes no place from the nodes' own events.
+State machines write to the ring, and an attempt's own steps go into its record. Slow and aborted attempts are
+*remarkable*: for some of them, the survey copies the shards' steps into the record before the rings overwrite them.
+Records keep statement texts but only the types of parameters, whose values may be personal data. Programs' notes
+(notes.py) have their own ring, so that they cannot displace the node's events.
 
-*Invariants*: everything is bounded; nothing is decided by what is kept here, and no state machine reads it. A note on
-the hot path is one tuple and one append (measured: 0.3 us; docs/operations.md has the table).
-*Left out*: reads (a snapshot has no id), and anything durable: a restart forgets all.
+*Invariants*: everything is bounded. No state machine reads these records, and no decision depends on them. An event on
+the hot path costs one tuple and one append (measured: 0.3 us; see docs/operations.md).
+*Left out*: snapshot reads, which have no id, and durability: a restart forgets everything.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from nodes.sql.bound import Bound
 LOCKS_KEPT, CANARIES_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
 RING_EVENTS = RING_NOTES = 10_000
 NEWEST_KEPT, ABORTED_KEPT, SLOW_KEPT = 1_000, 500, 100
-SLOW_KEPT_US = 3_600_000_000  # the slowest of an hour are kept for the next one, too
+SLOW_KEPT_US = 3_600_000_000  # the slowest attempts of an hour are kept through the next hour
 STATEMENTS_KEPT, STATEMENT_CHARACTERS, PARAMS_KEPT, STEPS_KEPT = 20, 2_000, 40, 200
 DISTINCT_KEPT = 200
 REMARKABLE_KEPT = 16
-REMARKABLE_AFTER_US = 1_000_000  # by then the shards have ended it, too
+REMARKABLE_AFTER_US = 1_000_000  # this long after its end, the shards have finished an attempt too
 
 CAUSES = {
     messages.NOT_LEADER: "it does not lead",
@@ -50,11 +49,11 @@ TYPES: dict[type, str] = {
 }  # fmt: skip
 
 Event = tuple[int, str, bytes, str, Any]  # at_us, step, txn, group, detail
-Rank = tuple[int, bytes]  # of a list's order: what it is ordered by, and the id
+Rank = tuple[int, bytes]  # an attempt's position in a list: (sort value, id)
 
 
 class Record:
-    """One attempt of this node's gateway."""
+    """Records one attempt of this node's gateway."""
 
     __slots__ = (
         "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "elsewhere", "left_out", "retried_as",
@@ -88,7 +87,7 @@ class Record:
         return not words or words in "\n".join([sql for sql, _ in self.statements])[:CHARACTERS_SEARCHED].lower()
 
     def add_statements(self, statements: Iterable[Statement]) -> None:
-        """The texts that were run; also later, for a transaction that gets its statements one by one."""
+        """Records statement texts. An interactive transaction calls it for each request."""
         for statement in statements:
             if len(self.statements) >= STATEMENTS_KEPT:
                 self.left_out += 1
@@ -98,10 +97,10 @@ class Record:
             self.statements.append((statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, values))[:PARAMS_KEPT]))
 
     def rank(self, which: str) -> Rank:
-        """Newest first, slowest first: the highest rank comes first."""
+        """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
         return (self.ended_us - self.begun_us if which == SLOW else self.begun_us), self.txn
 
-    def told(self) -> Transaction:
+    def summary(self) -> Transaction:
         statements = [
             StatementText(sql, [TYPES.get(kind, kind.__name__) for kind in kinds]) for sql, kinds in self.statements
         ]
@@ -113,7 +112,7 @@ class Record:
 
 
 class Trace:
-    """One node's memory of this life. `clock_us` is the node's wall clock in microseconds."""
+    """Holds one node's records since its start. `clock_us` is the node's wall clock in microseconds."""
 
     def __init__(self, node: int, clock_us: Callable[[], int]) -> None:
         self.node = node
@@ -129,20 +128,20 @@ class Trace:
         self._slow = Slowest()
         self._remarkable: deque[Record] = deque(maxlen=REMARKABLE_KEPT)
 
-    # -- what is noted
+    # -- recording
 
     def note(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
-        """By a state machine of `group` on this node."""
+        """Records a step of the local replica of `group`."""
         self._events.append((self._clock_us(), step, txn, group, detail))
 
     def note_at_gateway(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
-        """By an attempt of this node's gateway."""
+        """Records a step of an attempt at this node's gateway."""
         record = self._records.get(txn)
         if record is not None and len(record.steps) < STEPS_KEPT:
             record.steps.append((self._clock_us(), step, txn, group, detail))
 
     def keep(self, notes: Iterable[tuple[bytes, Step]]) -> None:
-        """Of programs, each with its transaction."""
+        """Records the notes of a program."""
         self._notes.extend(notes)
 
     def begin(
@@ -154,7 +153,7 @@ class Trace:
         before: Record | None,
         is_canary: bool = False,
     ) -> Record:
-        """An attempt has its id; `before` is the request's last one."""
+        """Starts the record of an attempt. `before` is the request's previous attempt."""
         newest = self._canaries if is_canary else self._newest
         if len(newest) >= (CANARIES_KEPT if is_canary else NEWEST_KEPT):
             self._retire(newest.popleft())
@@ -178,7 +177,7 @@ class Trace:
                 del self._distinct[next(iter(self._distinct))]
 
     def end(self, record: Record, state: str, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
-        """`state` as in `Transaction`; the client is answered, or another attempt begins."""
+        """Closes the record, before the client is answered or a retry begins. See `Transaction` for `state`."""
         now = record.ended_us = self._clock_us()
         record.state, record.commit_ts, record.code, record.cause = state, commit_ts, code, cause
         record.steps.append((now, steps.ANSWERED, record.txn, "", state))
@@ -190,16 +189,16 @@ class Trace:
             self._remarkable.append(record)
 
     def take_remarkable(self) -> Record | None:
-        """The oldest attempt whose steps elsewhere should be asked for now, each once; None: there is none."""
+        """Pops the oldest remarkable attempt if it is time to fetch its steps from the other nodes."""
         if not self._remarkable or self._clock_us() - self._remarkable[0].ended_us < REMARKABLE_AFTER_US:
             return None
         return self._remarkable.popleft()
 
-    # -- what is asked
+    # -- lookups
 
     @property
     def since_us(self) -> int:
-        """From then on this node remembers every event and every attempt."""
+        """Returns the time since which this node has kept every event and every attempt."""
         events = self._events[0][0] if len(self._events) == RING_EVENTS else self._started_us
         records = self._newest[0].begun_us if len(self._newest) == NEWEST_KEPT else self._started_us
         return max(events, records)
@@ -217,15 +216,15 @@ class Trace:
             found = dict.fromkeys([*self._records.values(), *self._aborted, *self._slow.records()])
         ranked = ((record.rank(which), record) for record in found if matches is None or matches(record))
         first = heapq.nlargest(most, (one for one in ranked if one[0] < after), key=itemgetter(0))
-        return [record.told() for _, record in first]  # telling costs: only those that are asked for
+        return [record.summary() for _, record in first]  # converting is costly, so it comes last
 
     def shards_of(self, txn: bytes) -> list[str]:
-        """Of an attempt of this gateway; [] for what is not remembered."""
+        """Returns the shards of one of this gateway's attempts, or [] if it has no record."""
         record = self._records.get(txn)
         return list(record.shards) if record is not None else []
 
     def decisions(self, txns: Iterable[bytes]) -> dict[bytes, tuple[str, int]]:
-        """The ballot and slot of each decision that was applied here and is still in the ring."""
+        """Returns the ballot and slot of each decision that was applied here and is still in the ring."""
         wanted, found = set(txns), dict[bytes, tuple[str, int]]()
         for _, step, txn, _, detail in self._events:
             if step == steps.DECISION and txn in wanted:
@@ -233,18 +232,18 @@ class Trace:
         return found
 
     def find(self, txn: bytes) -> tuple[Transaction | None, list[Step]]:
-        """The attempt, if it was this gateway's, and every step that is known here."""
+        """Returns the attempt if it ran at this gateway, and all its steps that this node knows."""
         record = self._records.get(txn)
         if record is None:
             kept = [*self._aborted, *self._slow.records(), *self._distinct.values()]
             record = next((one for one in kept if one.txn == txn), None)
         events = [event for event in self._events if event[2] == txn]
-        own = [self._told(event, "") for event in (record.steps if record else [])]
-        found = own + [self._told(event, event[3]) for event in events]
+        own = [self._to_step(event, "") for event in (record.steps if record else [])]
+        found = own + [self._to_step(event, event[3]) for event in events]
         found += [step for noted, step in self._notes if noted == txn]
-        return record.told() if record else None, found + (record.elsewhere if record else [])
+        return record.summary() if record else None, found + (record.elsewhere if record else [])
 
-    def _told(self, event: Event, role: str) -> Step:
+    def _to_step(self, event: Event, role: str) -> Step:
         at_us, step, _, group, detail = event
         values = detail if isinstance(detail, tuple) else (detail,)
         named = dict(zip(steps.DETAILS[step], values, strict=False))
@@ -257,19 +256,19 @@ class Trace:
 
 
 def ballot_text(ballot: int) -> str:
-    """`3.n2`: the third ballot, of n2."""
+    """Formats a ballot: `3.n2` is round 3, begun by n2."""
     return f"{ballot >> 8}.{ids.node_name(node_of(ballot))}"
 
 
 def _plain(name: str, value: Any) -> Any:
-    """Ids and causes in words."""
+    """Converts ids and causes to text."""
     if isinstance(value, bytes):
         return ids.to_text(value) if value else ""
     return CAUSES.get(value, value) if name == "cause" else value
 
 
 class Slowest:
-    """The slowest of this hour of work and of the one before."""
+    """Keeps the slowest attempts of the current and the previous hour of activity."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, Record]] = []
@@ -278,7 +277,7 @@ class Slowest:
         self._count = 0
 
     def offer(self, now_us: int, duration_us: int, record: Record) -> bool:
-        """Is it one of the slowest?"""
+        """Keeps the record if it is among the slowest, and returns whether it is."""
         if now_us >= self._turns_us:
             self._before, self._heap, self._turns_us = self._heap, [], now_us + SLOW_KEPT_US
         if len(self._heap) == SLOW_KEPT and duration_us <= self._heap[0][0]:

@@ -1,7 +1,7 @@
-"""What nodes tell about transactions: one node's page or steps, and several nodes' put together. Pure but for `driver`.
+"""Builds one node's page of transactions, and merges the pages and traces of several nodes. It changes no state.
 
-A page is in order of `rank`, highest first; a cursor is the rank of the last one of the page before, as text. Steps of
-several nodes stand in the order of the nodes' own clocks.
+A page is sorted by `rank`, highest first. A cursor is the last rank of the previous page, as text. Steps from several
+nodes are sorted by each node's own clock.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FIRST_PAGE: Rank = (1 << 80, b"")
 
 
 def check(which: str, limit: int, after: str) -> None:
-    """BadRequest for a question that has no answer."""
+    """Raises BadRequest for an invalid filter, limit or cursor."""
     if which not in FILTERS:
         raise BadRequest(f"the filter must be one of {', '.join(FILTERS)}, not {which[:80]!r}")
     if not 1 <= limit <= MOST_TRANSACTIONS:
@@ -36,7 +36,7 @@ def check(which: str, limit: int, after: str) -> None:
 
 
 def rank_of_cursor(after: str) -> Rank:
-    """BadRequest for what no page gave."""
+    """Parses a cursor. Raises BadRequest if it is malformed."""
     if not after:
         return FIRST_PAGE
     number, _, txn = after.partition(".")
@@ -47,7 +47,7 @@ def rank_of_cursor(after: str) -> Rank:
 
 
 def rank(transaction: Transaction, which: str) -> Rank:
-    """As of a Record (nodes/reports/trace.py); of those in doubt the oldest comes first."""
+    """Works like `Record.rank`, except that transactions in doubt are listed oldest first."""
     txn = ids.from_text(transaction.id)
     if which == IN_DOUBT:
         return -ids.time_of(txn), txn
@@ -77,7 +77,7 @@ def _key(table: TableDef, text: str) -> bytes:
 
 
 def of_node(driver: Driver, which: str, limit: int, after: str, search: Search | None = None) -> list[Transaction]:
-    """At most `limit` that follow the cursor, and one more if there are more."""
+    """Returns up to `limit + 1` transactions after the cursor. The extra one shows that more follow."""
     if which == IN_DOUBT:
         return _page(doubts.of_node(driver), which, limit + 1, rank_of_cursor(after))
     try:
@@ -111,7 +111,7 @@ def merged(answers: dict[int, Any], nodes: list[int], which: str, limit: int, af
 
 
 def merged_steps(answers: dict[int, Any]) -> list[Step]:
-    """Each step once (a gateway may have kept what the ring of another node still holds), in order of the clocks."""
+    """Sorts the steps by time and removes duplicates, because a gateway may have copied another node's steps."""
     every = (step for _, answer in sorted(answers.items()) for step in answer.steps)
     once = {(step.at_us, step.node, step.group, step.step, step.detail.get("group")): step for step in every}
     return sorted(once.values(), key=lambda step: step.at_us)

@@ -1,1 +1,1 @@
-"""The node process: its configuration, its event loop, and the wiring of all other parts."""
+"""This package runs the node process: its configuration, its event loop, and the wiring of all other parts."""

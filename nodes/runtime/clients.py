@@ -1,4 +1,4 @@
-"""What clients ask a node over its connections, answered by the gateway, from its catalog or from the status."""
+"""Checks each message from a client, passes it to the gateway or the survey, and sends the answer."""
 
 from __future__ import annotations
 
@@ -63,15 +63,15 @@ from nodes.wire.protocol import (
     WorkloadQuestion,
 )
 
-_RUNNING = (Call, Begin, Within)  # what runs statements; all else is a question
-_ORDERS = (TransferLeader, ChangeNodes)  # of operators
+_RUNNING = (Call, Begin, Within)  # these run statements; every other message is a question
+_ORDERS = (TransferLeader, ChangeNodes)  # only operators may send these
 
 
 Stop = Callable[[], None]
 
 
 class Clients:
-    """`gateway()` is None until the cluster is founded; the survey answers what is asked of all nodes."""
+    """`gateway()` is None until the cluster is founded. The survey answers questions that concern all nodes."""
 
     def __init__(
         self,
@@ -87,13 +87,13 @@ class Clients:
         self._working: dict[Connection, dict[int, Stop]] = {}  # by the number of the call
 
     def receive(self, connection: Connection, message: Any) -> None:
-        """A fault that a question meets in here is told, not raised: its client would ask the next node and so end them
-        all. That is sound: a question is looked up in what this node knows, or put down to be asked of others, and
-        neither changes a core. What it has cores do is queued, and done in a later turn of the loop, where a fault ends
-        the node.
+        """Handles one message. An unexpected exception in a question becomes an error reply, because a client that
+        retried it would otherwise crash every node. That is safe: a question changes no state machine here, and any
+        work that it queues runs in a later turn, where an exception does end the node.
 
-        Not so what runs statements: in here an attempt begins, or a session goes on, and must not be left halfway.
-        Before that the gateway itself tells what a request, a text of SQL or a value does to it."""
+        Messages that run statements get no such guard, because an attempt or session must not be left half changed. The
+        gateway itself reports errors that a request, its SQL or its values cause before that point.
+        """
         if not 0 <= message.user <= ids.MAX_USER:
             words = f"a user is a number from 0 to {ids.MAX_USER}, not {message.user}; nothing happened"
             _send(connection, Failed(message.number, BadRequest(words).info))
@@ -102,7 +102,7 @@ class Clients:
             if isinstance(message, Within | AskFate | Cancel) and message.user == PROGRAM:
                 message.user = EVERYBODY
         elif isinstance(message, _ORDERS):
-            words = "only operators may ask for this: it takes their credential, not that of clients; nothing happened"
+            words = "only operators may ask for this: it needs their credential, not that of clients; nothing happened"
             _send(connection, Failed(message.number, Forbidden(words).info))
             return
         if isinstance(message, _RUNNING):
@@ -114,7 +114,7 @@ class Clients:
             _send(connection, Failed(message.number, fault(error).info))
 
     def on_lost(self, connection: Connection) -> None:
-        """Its client has gone, or gave up what it asked for. The work that nobody waits for stops."""
+        """Cancels the work of a client that has disconnected."""
         for stop in list(self._working.pop(connection, {}).values()):
             stop()
 
@@ -181,7 +181,7 @@ class Clients:
         if _has_values(connection, message.number, message.statements):
             then = self._sender(connection, message.number, self._done if message.verb == COMMIT else Ran)
             working = self._working.setdefault(connection, {})
-            if not message.seq:  # who numbers what it asks may come back for the answer
+            if not message.seq:  # a client that numbers its calls may reconnect and ask for the answer
                 working[message.number] = lambda: gateway.sessions.abandon(message)
             gateway.sessions.within(message, then)
 
@@ -203,14 +203,14 @@ class Clients:
             working[message.number] = stop
 
     def _done(self, number: int, reply: Reply) -> Done:
-        """The home's leader stamps and decides without a message, so clients are sent there until it is busy."""
+        """Recommends the home's leader as gateway unless it is busy. It gets timestamps and decisions locally."""
         gateway = self._gateway()
         leader = gateway.surroundings.leader_of(HOME) if gateway is not None else 0
         is_busy = gateway is not None and leader == gateway.surroundings.node and self._load.is_high()
         return Done(number, reply, 0 if is_busy else leader)
 
     def _on_change_nodes(self, gateway: Gateway, connection: Connection, message: ChangeNodes) -> None:
-        """Whom to add may have asked another node than this one."""
+        """Passes an order to the gateway. The joining node may have contacted another node, so all are asked."""
 
         def order(facts: NodeFacts | None) -> None:
             ordered = Order(message.action, message.node, message.successor, message.fewer, facts)
@@ -232,18 +232,17 @@ class Clients:
         gateway.inquiries.refresh_catalog(deadline_after(gateway.surroundings.now, message.timeout_ms), then)
 
     def _age(self, connection: Connection, message: Call | Begin, horizon: int = 0) -> bytes | None:
-        """The age that the message brings, b"" if it brings none. None: it may not be used, and the client was told so.
-        Clients only bring the age of one request back in a Call, so its time-out bounds that; a caller may have kept
-        that of a Begin, so it must not lie before the `horizon`, a timestamp."""
+        """Returns the message's age, or b"" if it has none. If the age is invalid, sends an error and returns None. An
+        age must not precede the timestamp `horizon`. A Call needs none: its age lasts for only one request."""
         if not message.age:
             return b""
         try:
             age = self._ages().from_text(message.age)
         except ValueError:
-            words = "the age is none that an error told: send it as it was told, or leave it out"
+            words = "the age did not come from an error: send it unchanged, or leave it out"
         else:
             if message.user not in (PROGRAM, ids.owner_of(age)):
-                words = "the age was told to another user: leave it out"
+                words = "the age belongs to another user: leave it out"
             elif ids.time_of(age) < horizon:
                 words = "the age is older than a transaction may become: leave it out"
             else:
@@ -254,12 +253,12 @@ class Clients:
     def _sender(
         self, connection: Connection, number: int, answer: Callable[[int, Any], ToClient]
     ) -> Callable[[Any], None]:
-        """Takes what comes of call `number`: sends an error as Failed, all else as an `answer`."""
+        """Returns the callback that answers call `number`: with Failed for an error, and otherwise with `answer`."""
 
         def then(end: Any) -> None:
             self._working.get(connection, {}).pop(number, None)
             is_error = isinstance(end, StoreError)
-            _send(connection, Failed(number, self._told(end.info)) if is_error else answer(number, end))
+            _send(connection, Failed(number, self._sealed(end.info)) if is_error else answer(number, end))
 
         return then
 
@@ -267,8 +266,8 @@ class Clients:
         secrets = self._secrets()
         return Ages(secrets[OPERATOR] + b"\n" + secrets[CLIENT])
 
-    def _told(self, info: ErrorInfo) -> ErrorInfo:
-        """The error as a client gets it: an age that it may bring back is sealed."""
+    def _sealed(self, info: ErrorInfo) -> ErrorInfo:
+        """Seals the age in an error, so that the client can send it back but cannot forge one."""
         if "age" not in info.detail:
             return info
         sealed = self._ages().to_text(bytes.fromhex(info.detail["age"]))
@@ -286,9 +285,8 @@ def _on_notes(gateway: Gateway, connection: Connection, message: KeepNotes) -> N
 
 
 def _has_values(connection: Connection, number: int, statements: list[Statement]) -> bool:
-    """False: a parameter is none, and the client was told so. Lists in lists could end whoever encodes them again, for
-    a digest or for another node. (Measured: 0.35 µs for a statement with parameters, half of what decoding it costs.)
-    """
+    """Sends an error and returns False if a parameter is not a plain value. Nested lists could crash the node that
+    encodes them again. Measured: 0.35 µs per statement with parameters, half the cost of decoding it."""
     for place, statement in enumerate(statements):
         params = statement.params
         if params and not VALUES.issuperset(map(type, params.values() if isinstance(params, dict) else params)):

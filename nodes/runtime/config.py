@@ -1,5 +1,4 @@
-"""A node's configuration: a TOML file, or the environment (docs/operations.md has the table). Wrong ones are refused
-with words; every setting but the constants is needed, and has no default.
+"""Reads and checks a node's configuration, from a TOML file or the environment (docs/operations.md).
 
 node = 1                               its number among [nodes]
 listen = "127.0.0.1:7101"
@@ -8,18 +7,17 @@ secrets = "…"                          the folder of the credentials (nodes/wi
 shards = 6
 replicas = 3
 engine = "sqlite"
-metrics = "127.0.0.1:9101"             may be left out: where the node serves /metrics
-[nodes]                                the founders, number -> address; a node that is none of them asks to join
+metrics = "127.0.0.1:9101"             optional: where the node serves /metrics
+[nodes]                                the founders, number -> address; any other node asks to join
 1 = "127.0.0.1:7101"
-[joined]                               may be left out: members that joined since, whom a new node asks as well
+[joined]                               optional: later members, which a joining node also contacts
 4 = "127.0.0.1:7104"
-[constants]                            what may be left out, as nodes/constants.py has it
+[constants]                            optional: overrides the defaults in nodes/constants.py
 outcomes_kept_ms = 3600000
-advertise = "db4.example:7101"         may be left out: where a node that joins is dialled, if not at `listen`
+advertise = "db4.example:7101"         optional: where others dial a joining node; defaults to `listen`
 
-In the environment a setting is named as in VARIABLES, and the founders stand in one list, `host:port,host:port`, the
-first of them with number 1; constants other than the defaults need a file. A host is a name or an address; a name is
-looked up at each dial.
+VARIABLES has the names in the environment. There the founders form one list, `host:port,host:port`, numbered from 1,
+and constants cannot be set. A host is an address or a name, which is resolved at each dial.
 """
 
 from __future__ import annotations
@@ -52,12 +50,12 @@ VARIABLES = {
 }
 ADVERTISE = "TXSTORE_ADVERTISE"
 METRICS = "TXSTORE_METRICS"
-# A name longer than DNS has them cannot be asked for: looking it up would not fail, but break.
+# This enforces the length limits of DNS, because resolving a longer name raises an unexpected exception.
 HOST = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$|\[[0-9A-Fa-f:.]+\]$")
 
 
 class ConfigError(ValueError):
-    """The configuration cannot be used; the words say what to change."""
+    """The configuration cannot be used. The message says what to change."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +63,7 @@ class Config:
     node: int
     listen: tuple[str, int]
     data: Path
-    secrets: Callable[[], Secrets] = field(repr=False, compare=False)  # of the cluster, as they are now
+    secrets: Callable[[], Secrets] = field(repr=False, compare=False)  # returns the current secrets
     shards: int
     replicas: int
     engine: str
@@ -82,7 +80,7 @@ class Config:
 
 
 def load(path: Path) -> Config:
-    """The configuration of a file; ConfigError for anything that is missing, unknown or out of range."""
+    """Reads a configuration file. Raises ConfigError for a missing, unknown or invalid setting."""
     try:
         raw = tomllib.loads(path.read_text())
     except (OSError, tomllib.TOMLDecodeError) as error:
@@ -99,7 +97,7 @@ def load(path: Path) -> Config:
 
 
 def from_environment(environment: Mapping[str, str]) -> Config:
-    """The configuration of the environment's variables; ConfigError as above. Other variables are nobody's business."""
+    """Reads the environment and ignores unrelated variables. Raises ConfigError for a missing or invalid setting."""
     missing = [variable for variable in VARIABLES.values() if not environment.get(variable)]
     if missing:
         raise ConfigError(f"without --config, these variables must be set: {', '.join(missing)}")
@@ -118,7 +116,7 @@ def _checked(path: str, raw: dict[str, Any]) -> Config:
     if sorted(nodes) != list(range(1, len(nodes) + 1)) or len(nodes) > MAX_NODES:
         raise ConfigError(f"{path}: [nodes] must be numbered 1 to at most {MAX_NODES}, without gaps")
     if not all(len(nodes) < number <= MAX_NODE for number in joined):
-        raise ConfigError(f"{path}: [joined] has numbers above those of [nodes], up to {MAX_NODE}")
+        raise ConfigError(f"{path}: [joined] must have numbers above those of [nodes], up to {MAX_NODE}")
     return Config(
         node=_number(path, raw, "node", MAX_NODE),
         listen=_address(path, raw["listen"]),

@@ -1,4 +1,4 @@
-"""How busy a node's loop is: the share of a core that its thread used lately."""
+"""Measures how busy a node's event loop is, as the share of a core that its thread recently used."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable
 
 WINDOW_S = 0.5
-HIGH = 0.85  # of a core; a loop that has more to do lets everybody wait
+HIGH = 0.85  # above this share of a core, requests begin to queue
 
 
 class Load:
-    """Made and asked on the loop's thread. `clock` and `cpu` give seconds: of time, and of this thread's work."""
+    """Use it only on the loop's thread. `clock` returns elapsed seconds, and `cpu` this thread's CPU seconds."""
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, cpu: Callable[[], float] = time.thread_time
@@ -20,7 +20,7 @@ class Load:
         self._is_high = False
 
     def is_high(self) -> bool:
-        """In the last window that is over, which is as long as nobody asked, but WINDOW_S at least."""
+        """Judges the last complete window. A window ends at the first call after WINDOW_S."""
         now = self._clock()
         if now - self._since >= WINDOW_S:
             used = self._cpu()

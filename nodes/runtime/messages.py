@@ -1,6 +1,6 @@
-"""The one union of everything that nodes say to each other, and of everything that they journal.
+"""Defines the union of all messages between nodes, and the union of all journal records.
 
-A frame between nodes is a list of (target code, message): `ids.group_code` of a group, or one of the codes here.
+A frame between nodes is a list of (target code, message). The code is an `ids.group_code`, GATEWAY_CODE or NODE_CODE.
 """
 
 from __future__ import annotations
@@ -40,18 +40,18 @@ class Boundary(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Boundaries(msgspec.Struct, array_like=True, frozen=True, tag=194):
-    """Record of the node: all that are known, oldest first. The newest record counts."""
+    """This journal record lists all known boundaries, oldest first. It replaces earlier ones."""
 
     known: list[Boundary]
 
 
 class Anew(msgspec.Struct, array_like=True, frozen=True, tag=195):
-    """Record of a group: its log is written anew from here on. What it said before, as far as that is still there, is
-    void, and may lack what lay in segments that are gone."""
+    """This journal record starts a rewrite of a group's log. The group's earlier records are void, and may be
+    incomplete because their segments were deleted."""
 
 
 class AskNodeStatus(msgspec.Struct, array_like=True, tag=65):
-    """One node to another: what do you know of yourself? (nodes/reports/status.py)"""
+    """Asks another node for its status (nodes/reports/status.py)."""
 
     number: int
 
@@ -73,7 +73,7 @@ class NodeMetricsAre(msgspec.Struct, array_like=True, tag=68):
 
 
 class AskNodeTransactions(msgspec.Struct, array_like=True, tag=70):
-    """Which transactions does your gateway remember, or which are in doubt at you? (nodes/reports/transactions.py)"""
+    """Asks another node for its recorded or in-doubt transactions (nodes/reports/transactions.py)."""
 
     number: int
     filter: str
@@ -83,7 +83,7 @@ class AskNodeTransactions(msgspec.Struct, array_like=True, tag=70):
 
 
 class NodeTransactionsAre(msgspec.Struct, array_like=True, tag=71):
-    """One more than `limit` if there are more."""
+    """Holds one transaction more than `limit` if more follow."""
 
     number: int
     transactions: list[Transaction]
@@ -91,7 +91,7 @@ class NodeTransactionsAre(msgspec.Struct, array_like=True, tag=71):
 
 
 class AskNodeTrace(msgspec.Struct, array_like=True, tag=72):
-    """Which steps of this transaction do you remember?"""
+    """Asks another node for its steps of a transaction."""
 
     number: int
     txn: bytes
@@ -105,14 +105,14 @@ class NodeTraceIs(msgspec.Struct, array_like=True, tag=73):
 
 
 class AskNodeDoubts(msgspec.Struct, array_like=True, tag=87):
-    """What do you know of these, which are in doubt somewhere? (nodes/reports/doubts.py)"""
+    """Asks another node what it knows about these transactions in doubt (nodes/reports/doubts.py)."""
 
     number: int
     txns: list[bytes]
 
 
 class DoubtFacts(msgspec.Struct, array_like=True, frozen=True):
-    """`shards`: those that take part, as far as its gateway is here; `decision`, if a replica of its home is."""
+    """The transaction's gateway knows the participating `shards`, and a replica of its home knows the `decision`."""
 
     txn: bytes
     shards: list[str]
@@ -143,8 +143,8 @@ class NodeCommitsAre(msgspec.Struct, array_like=True, tag=121):
 
 
 class HandOver(msgspec.Struct, array_like=True, tag=74):
-    """To the leader of a group: the node `to` shall lead it. Answered, to the gateway at `gateway`, by whoever leads
-    when that is so; or by one who does not lead or will not do it."""
+    """Asks a group's leader to hand over to node `to`. The new leader answers `gateway` with LedBy, and so does a node
+    that does not lead or refuses."""
 
     number: int
     gateway: int
@@ -152,8 +152,8 @@ class HandOver(msgspec.Struct, array_like=True, tag=74):
 
 
 class LedBy(msgspec.Struct, array_like=True, tag=75):
-    """`leads`: this node, which was to lead, does, in `epoch`. Else `leader` is its best guess (0: none); if that is
-    itself, `refusal` says why it will not hand over."""
+    """With `leads`, the sender is the requested leader in `epoch`. Otherwise `leader` is its hint, or 0. If the hint is
+    the sender itself, `refusal` says why it will not hand over."""
 
     number: int
     group: str
@@ -164,8 +164,8 @@ class LedBy(msgspec.Struct, array_like=True, tag=75):
 
 
 class MembersAre(msgspec.Struct, array_like=True, tag=76):
-    """The leader of a group to every node: since the entry at `slot`, chosen for good, these are its members. It knows
-    the roster as of `roster_slot` of `s0`."""
+    """A group's leader announces to every node the members chosen at `slot`. It knows the roster up to `roster_slot` of
+    `s0`."""
 
     slot: int
     members: Members
@@ -173,7 +173,7 @@ class MembersAre(msgspec.Struct, array_like=True, tag=76):
 
 
 class CarryOut(msgspec.Struct, array_like=True, tag=77):
-    """To the leader of `s0`, from the gateway at `gateway`, until it is answered: an operator's order."""
+    """A gateway repeats an operator's order to the leader of `s0` until it is answered."""
 
     number: int
     gateway: int
@@ -181,8 +181,7 @@ class CarryOut(msgspec.Struct, array_like=True, tag=77):
 
 
 class RosterIs(msgspec.Struct, array_like=True, tag=78):
-    """`leads`: the order is written down, and the `roster` with it is chosen; or it is refused, with an `error`. Else
-    `leader` is the best guess (0: none)."""
+    """With `leads`, the chosen `roster` includes the order, or `error` refuses it. Otherwise `leader` is a hint."""
 
     number: int
     leader: int
@@ -192,7 +191,7 @@ class RosterIs(msgspec.Struct, array_like=True, tag=78):
 
 
 class Relay(msgspec.Struct, array_like=True, tag=79):
-    """What a client asked at `node` in an interactive transaction of the node that hears this. It may come again."""
+    """`node` forwards a client's call to the node that holds the interactive transaction. It may be repeated."""
 
     number: int
     node: int
@@ -200,7 +199,7 @@ class Relay(msgspec.Struct, array_like=True, tag=79):
 
 
 class Relayed(msgspec.Struct, array_like=True, tag=80):
-    """What its client is told: an error, or the reply to a commit, or results."""
+    """Answers a Relay with an error, the reply to a commit, or results."""
 
     number: int
     error: ErrorInfo | None = None
@@ -209,8 +208,8 @@ class Relayed(msgspec.Struct, array_like=True, tag=80):
 
 
 class AskGateway(msgspec.Struct, array_like=True, tag=85):
-    """To the gateway that minted `txn`, from the one at `node`: is it open there, or under way? `fenced`: it is to
-    be aborted for good, so what is open there ends. It may come again."""
+    """`node` asks the gateway that minted `txn` for its state, possibly repeatedly. With `fenced`, that gateway also
+    ends the transaction if it is open."""
 
     number: int
     node: int
@@ -230,8 +229,8 @@ CHANGED_NOTHING = "it changed nothing"
 
 
 class GatewayTells(msgspec.Struct, array_like=True, tag=86):
-    """`state`: ACTIVE, ABORTED (never proposed, and never will be, or its home said so), COMMITTED (it changed
-    nothing, so nobody else may know of it), or UNDECIDED: it cannot tell. `reason` in words."""
+    """`state` is ACTIVE, ABORTED (the home said so, or no commit will ever be proposed), COMMITTED (it changed nothing,
+    so there may be no other record), or UNDECIDED if the gateway does not know."""
 
     number: int
     state: str
@@ -262,12 +261,12 @@ answers: Codec[Any] = Codec(ToClient)
 
 
 def payloads(items: list[tuple[int, Any]]) -> list[bytes]:
-    """For one peer: as few as it takes as frames."""
+    """Encodes the messages for one peer, and splits them if they do not fit in one frame."""
     payload = peers.encode(items)
     if len(payload) <= MAX_NODE_BYTES:
         return [payload]
-    if len(items) == 1:  # the peer would cut the connection of all groups for it
-        _log.error("a %s of %d bytes is not sent: it is over the bound", type(items[0][1]).__name__, len(payload))
+    if len(items) == 1:  # the peer would close the connection, which all groups share
+        _log.error("a %s of %d bytes is not sent: it exceeds the frame limit", type(items[0][1]).__name__, len(payload))
         return []
     half = len(items) // 2
     return payloads(items[:half]) + payloads(items[half:])

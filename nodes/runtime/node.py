@@ -1,10 +1,10 @@
-"""A node process: journal, transport, founding, driver, clients and the clock, wired together.
+"""Wires together a node's journal, transport, founding, driver, clients and clock (docs/architecture/7-node.md).
 
-It starts from what its journal holds: incarnation, founding, the number of its last life, and every group's records.
-Until the cluster is founded it answers clients with *unavailable*.
+A node recovers its incarnation, the founding, its boot number and every group's records from its journal. Until the
+cluster is founded, it answers clients with *unavailable*.
 
 *Invariants*: the boot number is durable before an id is minted. A failed sync ends the process at once, without another
-write; so does an exception that nobody foresaw (a half-done turn must not go on).
+write. So does an unexpected exception, because a half-finished turn must not continue.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ from nodes.version import VERSION
 from nodes.wire.vocabulary import can_answer
 
 HAND_OVER_S = 1.0
-MUST_NOT_RUN = 3  # the exit status of a node that has no part in its cluster any more
-REMOVED = "was removed from its cluster: it ends, and its data is of no more use"
+MUST_NOT_RUN = 3  # the exit status of a node that no longer belongs to its cluster
+REMOVED = "was removed from its cluster: it exits, and its data is no longer needed"
 TICKS_A_SECOND = 1000 // TICK_MS
 DISK_TICKS = 5
 
@@ -93,7 +93,7 @@ class Node:
         self._founder = self._make_founder(self._replay())
         started: asyncio.Future[None] = self._loop.create_future()
         self._saving.append((self._durable_start, lambda: started.set_result(None)))
-        await started  # incarnation and boot are durable before anybody hears of them
+        await started  # incarnation and boot must be durable before any peer sees them
         self._transport = self._make_transport()
         self._transport.on_removed = self._removed
         self._metrics = NodeMetrics(self.number, self._boot, self._journal, self._transport, self._world.helpers)
@@ -102,7 +102,7 @@ class Node:
             Endpoint(self.own_metrics, self._loop).start(*self.config.metrics)
         log.info("n%d listens on %s:%d", self.config.node, *self.config.listen)
         if self.number not in self.config.nodes and not self._founder.is_open:
-            log.info("n%d is no founder: it asks to be let in, until an operator adds it", self.number)
+            log.info("n%d is not a founder: it asks to be let in, until an operator adds it", self.number)
         if self._founder.is_open and self._founder.founding is not None:
             self._open(self._founder.founding)
         collect_from_now_on()
@@ -113,7 +113,7 @@ class Node:
         return code
 
     def _replay(self) -> dict[type, Any]:
-        """Fills `_records`; returns the newest node record of each type, this life's boot among them, durable."""
+        """Fills `_records`, submits a new Boot to the journal, and returns the newest node record of each type."""
         self._records = read_records(self._journal.replay())
         own: dict[type, Any] = {type(record): record for record in self._records.pop(NODE_CODE, [])}
         new: list[Any] = []
@@ -134,19 +134,19 @@ class Node:
         self._incarnation: bytes = own[Incarnation].incarnation
         self._boundaries: list[Boundary] = own[Boundaries].known if Boundaries in own else []
         return Founder(
-            self.config.node,
-            tuple(sorted(self.config.nodes)),
-            self._incarnation,
-            founding,
-            Opened in own,
-            self._draw,
-            lambda node, message: self.send(node, [(NODE_CODE, message)]),
-            self._save,
-            self._open,
-            self._refused,
-            lambda: self._known.roster,
-            self.config.advertise,
-            tuple(self.config.joined),
+            me=self.config.node,
+            nodes=tuple(sorted(self.config.nodes)),
+            incarnation=self._incarnation,
+            founding=founding,
+            is_open=Opened in own,
+            draw=self._draw,
+            send=lambda node, message: self.send(node, [(NODE_CODE, message)]),
+            save=self._save,
+            opened=self._open,
+            refused=self._refused,
+            roster=lambda: self._known.roster,
+            address=self.config.advertise,
+            contacts=tuple(self.config.joined),
         )
 
     def _refuse_other_shape(self, founding: Founding) -> None:
@@ -178,31 +178,31 @@ class Node:
         )
 
     def _open(self, founding: Founding) -> None:
-        """The cluster is founded: take part."""
+        """Starts the driver once the cluster is founded."""
         journal, records = self._journal, self._records
         self._records = {}
         self.driver = Driver(
-            self.config.node,
-            founding,
-            self._boot,
-            records,
-            self._stores,
-            self._world,
-            journal,
-            self,
-            log,
+            node=self.config.node,
+            founding=founding,
+            boot=self._boot,
+            records=records,
+            stores=self._stores,
+            world=self._world,
+            journal=journal,
+            network=self,
+            log=log,
             constants=self.config.constants,
             own_records=self._own_records(founding),
             boundaries=self._boundaries,
         )
-        log.info("n%d takes part in cluster %s (life %d)", self.config.node, founding.cluster_id.hex(), self._boot)
+        log.info("n%d takes part in cluster %s (boot %d)", self.config.node, founding.cluster_id.hex(), self._boot)
 
     def _own_records(self, founding: Founding) -> list[bytes]:
-        """What the journal must go on saying of this node, whatever else it lets go of."""
+        """Returns the node's own records, which must survive when old journal segments are deleted."""
         own = (Incarnation(self._incarnation), Boot(self._boot), founding, Opened())
         return [encode_record((NODE_CODE, record)) for record in own]
 
-    # -- Network of the driver
+    # -- the driver's Network interface
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
         known = self._transport.other_versions.get(peer)
@@ -215,10 +215,10 @@ class Node:
     def flush(self) -> None:
         self._transport.flush()
 
-    # -- what happens
+    # -- events
 
     def on_roster(self, roster: Roster) -> None:
-        """Nodes have joined, or are gone; this one perhaps."""
+        """Handles nodes that have joined or were removed, possibly including this one."""
         self._known.follow(roster, self._transport)
         if self.number in roster.gone:
             self._removed()
@@ -229,16 +229,16 @@ class Node:
         self._loop.call_later(TICK_MS / 1000, self._end, MUST_NOT_RUN)
 
     def members(self) -> dict[str, Members]:
-        """Of every group, as far as this node knows."""
+        """Returns the members of every group, as far as this node knows."""
         if self.driver is not None:
             return self.driver.placement.all_members()
         founded = place(len(self.config.nodes), self.config.shards, self.config.replicas)
         return {name: Members(nodes) for name, nodes in founded.items()}
 
     def _waiting(self) -> list[tuple[int, str, str]]:
-        """Nodes that ask to be let in."""
+        """Returns the nodes that ask to join."""
         asking = self._known.still_asking(self._founder.waiting, self._transport.is_heard)
-        return [status.told_of(facts) for facts in asking.values()]
+        return [status.waiting_entry(facts) for facts in asking.values()]
 
     def _on_peer_message(self, peer: int, items: list[tuple[int, Any]]) -> None:
         self._survey.on_heard(peer)
@@ -250,11 +250,11 @@ class Node:
 
     def _on_node_message(self, peer: int, message: Any) -> None:
         if isinstance(message, Here) and peer in self._known.roster.gone:
-            self._transport.forget(peer)  # which tells it, also if it lost its data and is a stranger besides
+            self._transport.forget(peer)  # notifies the removed node, even if it has also lost its data
             return
         is_informed = self.driver is not None and self.driver.placement.roster_slot > 0
         if isinstance(message, Open) and not is_informed and facts_of(message.roster, self.number) is not None:
-            self.on_roster(message.roster)  # by who let it in; the members of s0 will tell more
+            self.on_roster(message.roster)  # comes from the node that admitted this one; s0 will send updates
         if not self._survey.receive(peer, message):
             self._founder.receive(peer, message)
 
@@ -273,11 +273,11 @@ class Node:
         self._ticks += 1
         self._founder.tick(self._ticks)
         if self.driver is not None and not self.driver.groups and self._ticks % TICKS_A_SECOND == 0:
-            self._founder.ask()  # who else is there? The members of s0 are to be heard of from any of them
+            self._founder.ask()  # discovers more nodes, because any of them may announce the members of s0
         self._survey.tick()
         if self._ticks % TICKS_A_SECOND == 0:
             self._garbage.look()
-        if self.driver is not None and (self.driver.now or place == 1):  # its groups beat when those of others do
+        if self.driver is not None and (self.driver.now or place == 1):  # starts in phase with other nodes' heartbeats
             if self._ticks % DISK_TICKS == 0:
                 self.driver.disk.look(self._reserve.look() or self._journal.trouble)
             self.driver.tick()
@@ -287,7 +287,7 @@ class Node:
         self._saving.append((self._journal.submit(), then))
 
     def _synced(self, ticket: int) -> None:
-        """From the journal's thread."""
+        """Runs on the journal's thread."""
         with suppress(RuntimeError):  # The loop is closed: nobody waits for it any more.
             self._loop.call_soon_threadsafe(self._on_durable, ticket)
 
@@ -299,7 +299,7 @@ class Node:
         if self.driver is not None:
             self.driver.on_durable(ticket)
 
-    # -- Around of the survey
+    # -- the survey's Around interface
 
     def tell(self, peer: int, message: Any) -> None:
         self.send(peer, [(NODE_CODE, message)])
@@ -338,7 +338,7 @@ class Node:
     # -- the end
 
     def _stop(self) -> None:
-        """SIGTERM: hand the leaderships over, then end."""
+        """Handles SIGTERM: hands over all leaderships, and then exits."""
         log.info("n%d stops", self.config.node)
         if self.driver is not None and len(self.addresses) > 1:
             self.driver.hand_over()
@@ -366,17 +366,16 @@ class Node:
         os._exit(70)
 
     def _journal_failed(self, error: BaseException) -> None:
-        """From the journal's thread: nothing may be written, promised or answered any more."""
+        """Runs on the journal's thread. The node must not write, promise or answer anything after this."""
         log.critical("n%d ends: the journal failed: %s", self.config.node, error)
         os._exit(74)
 
     def close(self) -> None:
-        """Let go of the files; when the loop is closed, for until then it may call any part of the node."""
+        """Closes the files. Call it after the loop has closed, because until then the loop may still use them."""
         self._journal.close()
         self._world.close()
         self._stores.close()
 
 
 def open_store(group: str, path: Path) -> Store:
-    """The kind of store that a group has."""
     return SqliteDecisions(path) if group[0] == "c" else SqliteEngine(path)

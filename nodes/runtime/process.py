@@ -16,11 +16,11 @@ from nodes.runtime.node import MUST_NOT_RUN, REMOVED, Node, log
 
 
 def serve(config: Config) -> int:
-    """Run a node until SIGTERM or a failure; the exit status."""
+    """Runs a node until SIGTERM or a failure, and returns the exit status."""
     if config.removed_file.exists():
         log.critical("n%d %s", config.node, REMOVED)
         return MUST_NOT_RUN
-    gc.disable()  # what a start makes is kept
+    gc.disable()  # startup creates only long-lived objects
     nursery = Nursery()  # before this process has threads
     try:
         with ExitStack() as behind, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -1,12 +1,12 @@
-"""When a node ticks: at moments that all nodes of a machine share, and some at a time while it is at rest.
+"""Schedules a node's ticks at moments that all nodes on a machine share, and batches them while the node is idle.
 
-What a resting node does in a tick is little, and to wake up for it costs more: so while nothing is journalled it wakes
-up only for the ticks in which its groups beat, and makes up for those before. Nodes of one machine beat at once: what
-the others say comes while all that is needed is at hand. (Measured on two cores, three nodes of ten groups at rest:
-6.0 and 6.4 % of a core together without both, 4.1 and 4.2 % with them.)
+Waking up costs an idle node more than the tick itself. So while it journals nothing, it wakes only for heartbeats and
+then runs the ticks in between. Nodes on one machine send their heartbeats together, so each is already awake when the
+others' arrive. Measured with three idle nodes of ten groups on two cores: 4.1 and 4.2 % of a core in total, against 6.0
+and 6.4 % without both measures.
 
-*Invariants*: ticks count the time that this node was awake: after a pause those that it missed are not made up for, but
-for less than a beat. A tick has the same number, from one beat to the next, in all processes of the machine.
+*Invariants*: ticks count the time that the node was running; after a pause it catches up on one heartbeat interval at
+most. A tick has the same position within that interval in all processes of the machine.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from nodes.metrics.samples import Histogram
 
 _TICK_S = TICK_MS / 1000
 _BEAT = Timing().heartbeat
-_EARLY = 0.1  # of a tick: so much too early a timer of the loop may come
+_EARLY = 0.1  # a timer of the loop may fire early by this fraction of a tick
 
 
 class Ticker:
-    """Calls `tick(place)`; at place 0 the groups beat. `ticket` gives the last ticket of the journal.
-    `delays` counts how late the loop wakes the ticker."""
+    """Calls `tick(place)`, where place 0 is the heartbeat. `ticket` returns the journal's last ticket. `delays` records
+    how late the loop wakes the ticker."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, tick: Callable[[int], None], ticket: Callable[[], int], delays: Histogram
@@ -32,14 +32,14 @@ class Ticker:
         self._loop, self._tick, self._ticket = loop, tick, ticket
         self._delays, self._wakes_at = delays, 0.0
         self._seen = -1  # the ticket after the last tick
-        self._done = 0  # the number of the last tick, from the start of the machine's clock on
+        self._done = 0  # the number of the last tick, counted from the zero of the monotonic clock
 
     def start(self) -> None:
         self._done = self._due()
         self._wait()
 
     def _due(self) -> int:
-        """The number of the tick whose time has come last."""
+        """Returns the number of the latest tick that is due."""
         return int(self._loop.time() / _TICK_S + _EARLY)
 
     def _wait(self) -> None:

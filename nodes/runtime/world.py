@@ -1,6 +1,6 @@
-"""Time, chance and threads, journal and network, as the driver gets them: all given at construction.
+"""Defines the driver's access to time, randomness, threads, the journal and the network.
 
-The simulator gives its own (tests/sim/world.py); this is the real one.
+A real node passes `RealWorld` to the driver, and the simulator passes its own (tests/sim/world.py).
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ class World(Protocol):
     rng: random.Random
 
     def clock_ms(self) -> int:
-        """This node's wall clock."""
+        """Returns this node's wall-clock time."""
 
     def clock_us(self) -> int:
-        """The same, finer: for the times of a trace."""
+        """Returns the same time in microseconds, for traces."""
 
     def steady_ms(self) -> int:
-        """Time since some moment of this machine; nobody sets it, and it goes on while this process is stopped."""
+        """Returns monotonic time, which nobody can set and which keeps running while this process is stopped."""
 
     def call_soon(self, then: Callable[[], None]) -> None:
-        """At the end of this turn of the loop."""
+        """Calls `then` at the end of this turn of the loop."""
 
     def in_thread(self, job: Callable[[], Any], then: Callable[[Any, BaseException | None], None]) -> None:
-        """Run `job` in a thread of its own; `then(result, error)` on the loop."""
+        """Runs `job` in another thread, and calls `then(result, error)` on the loop."""
 
     def work(
         self,
@@ -48,11 +48,11 @@ class World(Protocol):
         timeout_ms: int,
         then: Callable[[Any, StoreError | None], None],
     ) -> Callable[[], None]:
-        """As of Host, on that store, or without one."""
+        """Runs `work` in a helper process, on `store` if one is given (see `Host.work`)."""
 
 
 class JournalWriter(Protocol):
-    """What the driver needs of the journal; the node calls `on_durable(ticket)`."""
+    """The driver writes to the journal through this interface. The node calls its `on_durable(ticket)`."""
 
     durable: int
 
@@ -67,7 +67,7 @@ class JournalWriter(Protocol):
 
 
 class Network(Protocol):
-    """What the driver needs of the transport. One `send` per peer and turn: a list of (target code, message)."""
+    """The driver sends through this interface: one list of (target code, message) per peer and turn."""
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None: ...
 
@@ -76,11 +76,11 @@ class Network(Protocol):
     def is_connected(self, peer: int) -> bool: ...
 
     def on_roster(self, roster: Roster) -> None:
-        """Nodes have joined, or are gone."""
+        """Reports that nodes have joined or were removed."""
 
 
 class RealWorld:
-    """The running event loop, the system's clock and chance, two threads for stores on their way, helper processes."""
+    """Provides the event loop, the system's clocks and randomness, helpers, and two threads for store transfers."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, nursery: Nursery) -> None:
         self.rng = random.Random()

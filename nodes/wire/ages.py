@@ -1,9 +1,8 @@
-"""The age of a transaction, as a text that a caller is told and may send back.
+"""Seals the age of a transaction, so that a caller can send it back but cannot forge one to win locks.
 
-An age decides who wins a lock, so a caller must not make one up. The text is the age and its seal, in hexadecimal. The
-seal is a message authentication code (the first 12 bytes of an HMAC-SHA256) with a key that is derived from the
-credential of clients, who seal the ages of their own requests. The age ends with the number of the user whose
-transaction it was, so the seal covers that too.
+The text is the age and its seal in hexadecimal. The seal is the first 12 bytes of an HMAC-SHA256. Its key is derived
+from the client credential, because clients seal the ages of their own requests. An age ends with its user's number, so
+the seal covers that too.
 
 *Left out*: how old an age may be, and who may use it (nodes/runtime/clients.py).
 """
@@ -21,8 +20,8 @@ _PURPOSE = b"txstore: the age of a transaction"
 
 
 class Ages:
-    """`secrets`: one a line. While one is replaced, some nodes may not have the new one yet: so the last line seals,
-    and the seal of any line is good."""
+    """`secrets` has one secret per line, and a seal from any of them is valid. New seals use the last line, because
+    during a rotation some nodes may not have the new secret yet."""
 
     def __init__(self, secrets: bytes) -> None:
         self._keys = [hmac.digest(secret, _PURPOSE, "sha256") for secret in lines_of(secrets)]
@@ -31,11 +30,11 @@ class Ages:
         return (age + _seal(self._keys[-1], age)).hex()
 
     def from_text(self, text: str) -> bytes:
-        """The inverse of `to_text`; ValueError for what it never gave."""
+        """Inverts `to_text`. Raises ValueError unless the seal is valid."""
         data = bytes.fromhex(text) if len(text) == TEXT_CHARS else b""
         age, seal = data[: ids.AGE_BYTES], data[ids.AGE_BYTES :]
         if not any(hmac.compare_digest(seal, _seal(key, age)) for key in self._keys):
-            raise ValueError("the cluster never told this age")
+            raise ValueError("the cluster never issued this age")
         return age
 
 

@@ -1,9 +1,7 @@
-"""Messages to bytes and back: MessagePack of `msgspec.Struct`s, of one union of types for each kind of connection.
+"""Encodes and decodes messages as MessagePack. Each kind of connection has one union of `msgspec.Struct`s.
 
-The types are the whole grammar: what does not decode to one of them is refused, so nothing behind a codec meets a
-value of another shape. No pickle, no names of classes on the wire.
-
-*Left out*: lengths and limits (`frames.py`).
+Data that matches none of these types is refused, so later code never sees another shape. The wire carries no pickles
+and no class names. `frames.py` handles lengths and limits.
 """
 
 from __future__ import annotations
@@ -18,14 +16,14 @@ Message = TypeVar("Message")
 
 
 def _plain(value: Any) -> Any:
-    """Of what a program gives that is more than a text, such as Django's SafeString."""
+    """Converts a subclass of str, such as Django's SafeString, to a plain string."""
     if isinstance(value, str):
         return str.__str__(value)
     raise TypeError(f"a value of type {type(value).__name__} cannot be sent")
 
 
 class Codec(Generic[Message]):
-    """Of `types`: a Struct, a union of tagged Structs, or a list of such. One codec may be used by several threads."""
+    """`types` is a Struct, a union of tagged Structs, or a list of those. A codec is thread-safe."""
 
     __slots__ = ("_decoder", "encode")
 
@@ -34,7 +32,7 @@ class Codec(Generic[Message]):
         self.encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode  # an object -> bytes
 
     def decode(self, data: bytes) -> Message:
-        """FrameError when `data` is not exactly one of the types."""
+        """Raises FrameError unless `data` is exactly one message of these types."""
         try:
             return self._decoder.decode(data)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:

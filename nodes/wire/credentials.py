@@ -1,12 +1,12 @@
-"""The credentials of a cluster: one secret for each role, each in a file of its own.
+"""Reads a cluster's credentials. Each role has its own secret, in its own file.
 
-A file has a secret in each line: the present one, and below it the former one, for as long as that is still accepted.
-The files are looked at again whenever somebody is to be let in, so a change counts at once and nobody restarts.
+A file has one secret per line: the current one, and below it the previous one while that is still accepted. The files
+are checked at each handshake, so a change takes effect without a restart.
 
-Who proves a role proves every line that he has, and one line in common is enough (`handshake.py`). So a new secret may
-reach the machines in any order, and a former one ends on each of them when its line goes.
+A dialler proves all its lines, and one line in common is enough (`handshake.py`). So a new secret may reach the
+machines in any order, and each machine stops accepting the old one when its line is removed.
 
-*Invariants*: no secret serves two roles; a file that cannot be used leaves what was read before in force.
+*Invariants*: no secret serves two roles. If a file becomes unusable, its previous contents stay in force.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from itertools import combinations
 from pathlib import Path
 
 NODE, CLIENT, OPERATOR = "node", "client", "operator"
-# What clients hold was once the only secret, and has kept its name.
+# The clients' file was once the only one, and has kept its name.
 FILES = {NODE: "node-secret", CLIENT: "cluster-secret", OPERATOR: "operator-secret"}
 SECRET_BYTES_MIN = 16
 
-Secrets = Mapping[str, bytes]  # by role, each as its file has it
+Secrets = Mapping[str, bytes]  # role -> the contents of its file
 
 
 @dataclass(frozen=True)
 class Credential:
-    """What a client proves: a role, and the secrets that it has for it now."""
+    """Holds a client's role, and a function that returns its current secrets."""
 
     role: str
     read: Callable[[], bytes]
 
     @classmethod
     def given(cls, role: str, secret: bytes | str | Path) -> Credential:
-        """The secret itself, or its file, which is read again when it changes. ValueError or OSError if it is none."""
+        """Takes a secret, or a file that is reread when it changes. Raises ValueError or OSError if it is unusable."""
         if isinstance(secret, Path):
             return cls(role, SecretFile(secret).read)
         text = secret.encode() if isinstance(secret, str) else secret
@@ -44,12 +44,12 @@ class Credential:
 
 
 def lines_of(text: bytes) -> list[bytes]:
-    """The secrets in the text of a file, the present one first."""
+    """Returns the secrets in a file's contents, the current one first."""
     return [line.strip() for line in text.splitlines() if line.strip()]
 
 
 class SecretFile:
-    """ValueError or OSError if it cannot be used at first."""
+    """Follows a file of secrets. The constructor raises ValueError or OSError if the file is unusable."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -57,7 +57,7 @@ class SecretFile:
         self._text = self._usable()
 
     def read(self) -> bytes:
-        """Its text as it is now."""
+        """Returns the file's latest usable contents."""
         try:
             if (stamp := self._look()) != self._stamp:
                 self._text, self._stamp = self._usable(), stamp
@@ -77,7 +77,7 @@ class SecretFile:
 
 
 class Credentials:
-    """Those of a node, which are all of them. ValueError or OSError if a file cannot be used at first."""
+    """Follows the files of all roles, for a node. The constructor raises ValueError or OSError if one is unusable."""
 
     def __init__(self, folder: Path) -> None:
         self._files = {role: SecretFile(folder / name) for role, name in FILES.items()}
@@ -86,5 +86,4 @@ class Credentials:
                 raise ValueError(f"{folder}: {FILES[one]} and {FILES[other]} have a secret in common")
 
     def read(self) -> Secrets:
-        """As they are now."""
         return {role: file.read() for role, file in self._files.items()}

@@ -1,14 +1,12 @@
-"""Frames: where one message ends and the next begins in a stream of bytes.
+"""Splits a byte stream into frames (docs/architecture/2-wire-and-journal.md).
 
     frame = length of the body, 4 bytes big-endian | body
 
-A `Splitter` takes the stream as it comes, in pieces of any size, and gives whole bodies. It refuses a length over its
-limit as soon as the length is read, before anything of the body is kept: a stranger cannot make it hold much.
+A `Splitter` takes pieces of any size and returns whole bodies. It refuses an excessive length before it buffers the
+body, so a stranger cannot make it use much memory.
 
-*Invariants*: bodies come in the order of the stream, each once; no more than one frame of at most `limit` bytes, and
-the piece last fed, is ever held.
-
-*Left out*: what a body holds (`codec.py`), and who may send it (`handshake.py`, which also carries FORMAT).
+*Invariants*: each body is returned once, in order. It holds at most one frame of `limit` bytes and the last piece.
+*Left out*: the contents of a body (`codec.py`), and authentication (`handshake.py`, which also checks FORMAT).
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from collections.abc import Iterator
 
 from nodes.errors import BadRequest
 
-FORMAT = 5  # of frames, handshake and messages together; peers and clients of another format are refused
+FORMAT = 5  # the version of frames, handshake and messages; peers and clients with another one are refused
 
 LENGTH_BYTES = 4
 MAX_HANDSHAKE_BYTES = 1 << 10
@@ -26,32 +24,30 @@ MAX_NODE_BYTES = 64 << 20  # between nodes, and from a node to a client
 
 
 class FrameError(BadRequest):
-    """What came is no frame or no message of this protocol; its connection is closed."""
+    """The received data is not a frame or message of this protocol, so its connection is closed."""
 
 
 def encode_frame(body: bytes) -> bytes:
-    """The body with its length before it."""
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 class Splitter:
-    """Cuts one stream into bodies. `limit` is in bytes of a body and may be changed between two bodies."""
+    """Splits one stream into bodies of at most `limit` bytes. The limit may change between two bodies."""
 
     __slots__ = ("_held", "_wanted", "limit")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._held = bytearray()  # the beginning of a frame
-        self._wanted = LENGTH_BYTES  # its length so far known, so that a long frame is joined once, not at each piece
+        self._wanted = LENGTH_BYTES  # the bytes needed to go on, so that a long frame is joined only once
 
     @property
     def is_within_frame(self) -> bool:
-        """Has a frame begun that is not whole yet?"""
         return bool(self._held)
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The bodies that `data` completes; FrameError for a length over the limit. Consume it before the next call,
-        or drop the stream."""
+        """Yields the bodies that `data` completes, and raises FrameError for a length over the limit. Exhaust the
+        iterator before the next call, or drop the stream."""
         if self._held:
             self._held += data
             if len(self._held) < self._wanted:

@@ -1,25 +1,24 @@
-"""The handshake: both ends prove a credential without sending it, before anything else is told or listened to.
+"""Authenticates both ends of a connection without sending a secret (docs/architecture/2-wire-and-journal.md).
 
     dialler                                acceptor
        Greeting ---------------------------->          the role that I want to have, my nonce
              <---------------------------- Greeting    my nonce, and nothing else
-       Proof ------------------------------->          checked first, so the acceptor tells a stranger nothing
+       Proof ------------------------------->          checked first, so a stranger learns nothing
              <------------------------ Introduction    who I am, in which cluster, which format; with my proof
-       Introduction ------------------------>          from a node alone
+       Introduction ------------------------>          only if the dialler is a node
 
-A proof is HMAC-SHA256, keyed with a secret, over the side that gives it, both Greetings to the byte, and what an
-Introduction says. The dialler proves every secret that it has for its role; the acceptor answers with the one that both
-have. While a secret is replaced, each end may have two (`credentials.py`).
+A proof is an HMAC-SHA256, keyed with a secret, over the prover's side, the bytes of both Greetings, and the contents of
+its Introduction. The dialler proves every secret that it has for its role, and the acceptor answers with the one that
+they share. During a rotation, each end may have two (`credentials.py`).
 
-The acceptor tells whoever proved nothing only that, with `Refused`. Whoever proved a credential of another role than
-the one it wants is answered with a proof, so that it can believe the refusal that follows (`wrong_role`).
+A dialler that proves nothing gets only `Refused`. One that proves the credential of a different role first gets a
+proof, so that it can trust the refusal that follows (`wrong_role`).
 
-*Invariants*: `is_done` only after the other end's proof was checked; a proof serves one pair of nonces, one side and
-one role, so neither an old one nor one's own, sent back, is worth anything; the nonce of the other end is never one's
-own; a node tells its number, incarnation, cluster and format only to who proved a credential.
-
-*Left out*: encryption, and protection of what follows from somebody who can write into the connection; the cores assume
-that messages are not forged. Whether a node's number and incarnation are welcome (the transport knows its peers).
+*Invariants*: `is_done` is set only after the other end's proof was checked. A proof is bound to one pair of different
+nonces, one side and one role, so it cannot be replayed or reflected. A node reveals its number, incarnation, cluster
+and format only to an end that has proved a credential.
+*Left out*: encryption, and the integrity of later messages; the state machines assume that none is forged. The
+transport and the node decide whether a peer's number and incarnation are acceptable.
 """
 
 from __future__ import annotations
@@ -44,8 +43,7 @@ _DIALLER, _ACCEPTOR = b"txstore dialler", b"txstore acceptor"
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """What an end is. `cluster` b"": not known yet, then it is not compared. Nobody but a node has more to say than its
-    role; of the other end, `peer` has what it said so far."""
+    """Describes one end. An empty `cluster` is not known yet, and is not compared. Clients state only their role."""
 
     format: int
     role: str
@@ -62,13 +60,13 @@ class Greeting(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class Proof(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """That these secrets are known, for this connection alone."""
+    """Proves knowledge of secrets, for this connection only."""
 
     macs: list[bytes]
 
 
 class Refused(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Why the acceptor goes no further. `is_full`: it would, at another time."""
+    """The acceptor refuses the connection. With `is_full`, it may accept one later."""
 
     reason: str
     is_full: bool = False
@@ -94,13 +92,13 @@ class _About(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Opening(msgspec.Struct, array_like=True, frozen=True):
-    """What an `_About` of any format begins with."""
+    """Every format's `_About` begins with this field."""
 
     format: int
 
 
 class Removed(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """After the handshake, from who accepted: the dialler has no part in the cluster any more."""
+    """The acceptor sends this after the handshake if the dialler was removed from the cluster."""
 
 
 _codec: Codec[Greeting | Proof | Refused | Introduction] = Codec(Greeting | Proof | Refused | Introduction)
@@ -110,12 +108,10 @@ _last_words: Codec[Removed | Refused] = Codec(Removed | Refused)
 
 
 def encode_refusal(reason: str, is_full: bool = False) -> bytes:
-    """The body that tells the other end why the connection is closed."""
     return _codec.encode(Refused(reason, is_full))
 
 
 def encode_removed() -> bytes:
-    """The body behind a handshake that tells the dialler so."""
     return _last_words.encode(Removed())
 
 
@@ -123,19 +119,19 @@ decode_last_words = _last_words.decode
 
 
 def _decode(body: bytes) -> Greeting | Proof | Refused | Introduction:
-    """What does not fit is told in these words, whoever sent it: strangers learn nothing of this version."""
+    """Replaces the decoder's error with a fixed text, so that strangers learn nothing about this version."""
     try:
         return _codec.decode(body)
     except FrameError as error:
-        raise FrameError("it is no message of this protocol's handshake, or one of another version") from error
+        raise FrameError("this is not a handshake message of this protocol, or it is from another version") from error
 
 
 class Handshake:
-    """One end of one handshake. Bodies of frames go in and come out; after an error the connection must be closed.
+    """Runs one end of a handshake: it takes and returns frame bodies. After an error, close the connection.
 
-    `secrets`: of a dialler those of its own role, one a line; of an acceptor those of every role that it lets in.
-    `peer` is to be trusted only when `is_done`, and `secret` is then the one that both have. `wrong_role`: the other
-    end proved a credential, but not of the role that it wants; what is sent last tells it so.
+    A dialler passes the `secrets` of its own role, one per line, and an acceptor those of every role that it accepts.
+    Trust `peer` only once `is_done`; `secret` is then the shared one. `wrong_role` is set if the other end proved the
+    credential of a different role than it asked for, and the last body to send says so.
     """
 
     __slots__ = ("_is_dialler", "_mine", "_secrets", "_sent", "_theirs", "is_done", "peer", "secret", "wrong_role")
@@ -157,14 +153,14 @@ class Handshake:
         self._theirs = b""
 
     def begin(self) -> list[bytes]:
-        """What to send at once."""
+        """Returns the bodies to send first."""
         return [self._sent] if self._is_dialler else []
 
     def receive(self, body: bytes) -> list[bytes]:
-        """What to send in answer, also when it is done. FrameError: no message of a handshake, or not the one expected
-        here; AuthenticationFailed: nothing was proved, another format, another cluster, or refused by the other end;
-        Full: the other end takes no more connections now."""
-        assert not self.is_done, "a handshake is over when it is done"
+        """Returns the bodies to send, even if the handshake is now done. Raises FrameError for an unexpected message,
+        and Full if the other end has no room. Raises AuthenticationFailed for a failed proof, another format or
+        cluster, or a refusal."""
+        assert not self.is_done, "a finished handshake receives nothing more"
         if self.wrong_role:
             raise AuthenticationFailed(self.wrong_role)
         message = _decode(body)
@@ -182,7 +178,7 @@ class Handshake:
         if greeting.role not in (NODE, CLIENT, OPERATOR):
             raise FrameError("there is no such role")
         if len(greeting.nonce) != NONCE_BYTES or greeting.nonce == self._mine.nonce:
-            raise FrameError("the nonce has not the right length, or is not the other end's own")
+            raise FrameError("the nonce has the wrong length, or is a copy of ours")
         if self._is_dialler and greeting.role != NODE:
             raise FrameError("only nodes accept connections")
         self.peer, self._theirs = Hello(FORMAT, greeting.role, 0, b"", b"", greeting.nonce), body
@@ -240,8 +236,7 @@ class Handshake:
         return hmac.compare_digest(message.mac, self._mac(secret, not self._is_dialler, message.about))
 
     def _mac(self, secret: bytes, by_dialler: bool, about: bytes = b"") -> bytes:
-        """Over the side that proves, both Greetings and what is said; each with its length, so no two transcripts read
-        the same."""
+        """Signs the prover's side, both Greetings and `about`. Length prefixes keep the transcript unambiguous."""
         greetings = (self._sent, self._theirs) if self._is_dialler else (self._theirs, self._sent)
         parts = (_DIALLER if by_dialler else _ACCEPTOR, *greetings, about)
         transcript = b"".join(len(part).to_bytes(4, "big") + part for part in parts)

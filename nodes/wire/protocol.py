@@ -1,10 +1,8 @@
-"""What a client and a node say to each other; each frame is one of these, in MessagePack.
+"""Defines the messages between a client and a node. Each frame holds one, in MessagePack.
 
-A client numbers its calls; answers carry the number and may come in any order. `Named` comes before the first message
-of an attempt leaves the gateway, when the call asked for it (`named`): then exactly one attempt is made, and a client
-that loses the connection knows which id to ask for.
-
-Whatever a client asks carries the number of the `user` on whose behalf it asks; 0 is the client itself.
+A client numbers its calls. Answers carry that number and may arrive in any order. A `named` call gets exactly one
+attempt, and `Named` leaves the gateway before that attempt's first message, so a client that loses the connection knows
+which id to look up.
 """
 
 from __future__ import annotations
@@ -35,14 +33,14 @@ from nodes.workload import Search, Workload
 
 
 class Asked(msgspec.Struct, array_like=True, kw_only=True):
-    """Everything that a client asks."""
+    """Every message from a client names the `user` that it acts for. User 0 is the client itself."""
 
     user: int = 0
 
 
 class Call(Asked, array_like=True, tag=1):
-    """Run a one-shot request. Answered by Done or Failed (before that by Named if `named`). `age`: hex of the age of
-    the request's first attempt ("" for a first one), from ErrorInfo.detail["age"]: who retries keeps its age."""
+    """Runs a one-shot request. The node answers with Done or Failed, after Named if `named`. A retry keeps its priority
+    by passing the first attempt's `age`, from ErrorInfo.detail["age"]."""
 
     number: int
     request: Request
@@ -56,7 +54,7 @@ class Named(msgspec.Struct, array_like=True, tag=2):
 
 
 class Done(msgspec.Struct, array_like=True, tag=3):
-    """`gateway`: the node that this client does best to turn to, 0: any. A commit costs least where its home is led."""
+    """`gateway` recommends a node for the next calls, or is 0. A commit costs least at the leader of its home."""
 
     number: int
     reply: Reply
@@ -69,8 +67,7 @@ class Failed(msgspec.Struct, array_like=True, tag=4):
 
 
 class Begin(Asked, array_like=True, tag=9):
-    """Open an interactive transaction at this node. Answered by Opened or Failed; nothing is locked yet. `age` as in
-    Call."""
+    """Opens an interactive transaction without locking anything. The answer is Opened or Failed. See Call for `age`."""
 
     number: int
     age: str = ""
@@ -85,12 +82,12 @@ RUN, COMMIT, ROLLBACK, SAVE, BACK_TO = range(5)
 
 
 class Within(Asked, array_like=True, tag=11):
-    """Do something in an open interactive transaction, at any node. `verb` RUN: these statements, all of them or none,
-    answered by Ran; COMMIT: Done; ROLLBACK: Ran; SAVE: make the savepoint `name`, and BACK_TO: undo what came after it:
-    Ran. All: or Failed. One thing after the other: what is asked while another thing is under way is refused.
+    """Acts in an open transaction, through any node. A call is refused while another one is running.
 
-    `seq` 0: not numbered. Else the caller numbers what it asks of this transaction from 1, and a repeat of the last
-    number is answered as it was."""
+    RUN runs the `statements` atomically, SAVE creates the savepoint `name`, and BACK_TO rolls back to it. The answer is
+    Done for COMMIT, Ran for the other verbs, or Failed. A caller may number its calls from 1 in `seq`; a repeat of the
+    last number then gets the same answer.
+    """
 
     number: int
     id: str
@@ -102,16 +99,16 @@ class Within(Asked, array_like=True, tag=11):
 
 
 class Ran(msgspec.Struct, array_like=True, tag=12):
-    """`results`: of each statement."""
+    """Holds one result per statement."""
 
     number: int
     results: list[Result] = []
 
 
 class AskFate(Asked, array_like=True, tag=5):
-    """The fate of an id, or of a client key, at any node. `fence`: afterwards committed or never to be. `since`: of a
-    key, a timestamp from before its first sending; it is then *expired* if its record may be gone. 0: not told.
-    Answered by FateIs or Failed."""
+    """Asks any node for the fate of an id or client key. The answer is FateIs or Failed. After a `fence`, the
+    transaction has committed or never will. For a key, `since` is 0 or a timestamp from before its first use; the fate
+    is then *expired* if its record may have been deleted."""
 
     number: int
     id: str
@@ -126,7 +123,7 @@ class FateIs(msgspec.Struct, array_like=True, tag=6):
 
 
 class AskStatus(Asked, array_like=True, tag=7):
-    """What this node knows of itself and the cluster. `wide`: it asks the other nodes too. Answered by StatusIs."""
+    """Asks for the node's status, or with `wide` for that of all nodes. The answer is StatusIs."""
 
     number: int
     wide: bool = False
@@ -140,7 +137,7 @@ class StatusIs(msgspec.Struct, array_like=True, tag=8):
 
 
 class AskMetrics(Asked, array_like=True, tag=50):
-    """Asks for the samples of all nodes that answer. Answered by MetricsAre."""
+    """Asks for the samples of all nodes that answer. The answer is MetricsAre."""
 
     number: int
 
@@ -151,8 +148,8 @@ class MetricsAre(msgspec.Struct, array_like=True, tag=51):
 
 
 class AskTransactions(Asked, array_like=True, tag=20):
-    """Transactions that the nodes remember; the node asks all others. `filter`: one of nodes.requests.FILTERS; `after`
-    is the `next` of the page before. Answered by TransactionsAre or Failed."""
+    """Asks for a page of the transactions that all nodes remember. `filter` is one of nodes.requests.FILTERS, and
+    `after` is the `next` of the previous page. The answer is TransactionsAre or Failed."""
 
     number: int
     filter: str
@@ -172,7 +169,7 @@ class TransactionsAre(msgspec.Struct, array_like=True, tag=21):
 
 
 class AskTrace(Asked, array_like=True, tag=22):
-    """The steps of an id and its fate; the node asks all others. Answered by TraceIs or Failed."""
+    """Asks for a transaction's fate and its steps on all nodes. The answer is TraceIs or Failed."""
 
     number: int
     id: str
@@ -184,7 +181,7 @@ class TraceIs(msgspec.Struct, array_like=True, tag=23):
 
 
 class KeepNotes(Asked, array_like=True, tag=24):
-    """Notes for traces (nodes/reports/notes.py). Answered by NotesKept or Failed; a repeat changes no trace."""
+    """Adds notes to traces (nodes/reports/notes.py), and is safe to repeat. The answer is NotesKept or Failed."""
 
     number: int
     notes: list[Note]
@@ -196,7 +193,7 @@ class NotesKept(msgspec.Struct, array_like=True, tag=25):
 
 class AskCommits(Asked, array_like=True, tag=60):
     """Asks for the commits of the group `home` with timestamps from `first_ts` to `last_ts`. `after` is the `next` of
-    the previous page. Answered by CommitsAre or Failed."""
+    the previous page. The answer is CommitsAre or Failed."""
 
     number: int
     home: str
@@ -211,8 +208,8 @@ class CommitsAre(msgspec.Struct, array_like=True, tag=61):
 
 
 class AskTables(Asked, array_like=True, tag=30):
-    """The tables whose names come after `after`, in bytewise order, at most `most` of them; or only the one called
-    `name`, if it is not "". They are those that were there when this was asked. Answered by TablesAre or Failed."""
+    """Asks for the table `name`, or else for up to `most` tables after `after`, in bytewise order of their names. The
+    answer is Failed, or TablesAre from a catalog at least as new as the question."""
 
     number: int
     name: str = ""
@@ -227,7 +224,7 @@ class TablesAre(msgspec.Struct, array_like=True, tag=31):
 
 
 class AskShards(Asked, array_like=True, tag=32):
-    """All shards, in the order of their numbers. Answered by ShardsAre or Failed."""
+    """Asks for all shards, in the order of their numbers. The answer is ShardsAre or Failed."""
 
     number: int
 
@@ -238,7 +235,7 @@ class ShardsAre(msgspec.Struct, array_like=True, tag=33):
 
 
 class TransferLeader(Asked, array_like=True, tag=34):
-    """The node `to` shall lead the group. Answered by LeadershipIs, when it does, or Failed. May be asked again."""
+    """Makes node `to` the leader, and is safe to repeat. The answer is LeadershipIs once it leads, or Failed."""
 
     number: int
     group: str
@@ -252,8 +249,8 @@ class LeadershipIs(msgspec.Struct, array_like=True, tag=35):
 
 
 class ChangeNodes(Asked, array_like=True, tag=36):
-    """An operator's order: `action` "add" (`node` asks the node that hears this to be let in), "remove" or "replace"
-    (by the node `successor`). Answered by NodesAre, when it is written down, or Failed. May be asked again."""
+    """Carries an operator's order to "add" a joining `node`, "remove" one, or "replace" it with `successor`. It is safe
+    to repeat. The answer is NodesAre once the order is recorded, or Failed."""
 
     number: int
     action: str

@@ -214,7 +214,7 @@ def test_a_killed_node_is_told_within_15_s_without_a_reload_and_its_return_too(
     window.shoot("killed")
     cluster.start(2)
     expect(window.page.get_by_text("n2 has not answered since")).to_have_count(0)
-    expect(window.page.get_by_text(f"n2 took part (life {life + 1})")).to_be_visible()
+    expect(window.page.get_by_text(f"n2 took part (boot {life + 1})")).to_be_visible()
     cluster.wait_ready()
     assert window.page.evaluate("window.stayed")
     assert (window.errors, window.foreign) == ([], [])

@@ -188,9 +188,9 @@ def test_an_age_is_taken_from_whom_it_was_told_and_from_nobody_else(alice: Door,
     age = check_problem(post(alice, f"{younger}/commit"), 409, "conflict")["age"]
     assert age.startswith(ids.age_of(ids.from_text(younger.rpartition("/")[2])).hex())
     problem = check_problem(post(mallory, PATH, mode="interactive", age=age), 400, "bad_request", "22023")
-    assert "told to another user" in problem["detail"]
+    assert "age belongs to another user" in problem["detail"]
     for forged in ("00" * 32, "00" * 20 + age[40:], age[:-1] + ("0" if age[-1] != "0" else "1")):
         problem = check_problem(post(alice, PATH, mode="interactive", age=forged), 400, "bad_request", "22023")
-        assert "none that an error told" in problem["detail"]
+        assert "did not come from an error" in problem["detail"]
     assert post(alice, f"{older}/rollback").status == 200
     assert post(alice, f"{begun(alice, 7, age=age)}/rollback").status == 200

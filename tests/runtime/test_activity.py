@@ -62,7 +62,7 @@ def test_a_node_that_has_no_second_yet_holds_nobody_up() -> None:
 def test_changes_are_kept_with_their_time_and_bounded() -> None:
     clock = iter(range(1_000_000))
     changes = Changes(2, 7, lambda: next(clock))
-    assert changes.listed(0) == [{"at_ms": 0, "kind": STARTED, "node": 2, "group": "", "words": "life 7"}]
+    assert changes.listed(0) == [{"at_ms": 0, "kind": STARTED, "node": 2, "group": "", "words": "boot 7"}]
     for number in range(1, CHANGES_KEPT + 5):
         changes.note(LEADS, 1, f"s{number}")
     listed = changes.listed(0)

@@ -127,14 +127,14 @@ def of_time(time: int, secret: bytes = SECRET) -> str:
 @pytest.mark.parametrize(
     ("age", "user", "why"),
     [
-        ("00" * 32, ALICE, "none that an error told"),
-        ("00" * 20, ALICE, "none that an error told"),
-        ("no age", ALICE, "none that an error told"),
-        ("é" * 64, ALICE, "none that an error told"),
-        (ids.age_of(TXN).hex(), ALICE, "none that an error told"),
-        (of_time(NOW, b"the secret of another cluster"), ALICE, "none that an error told"),
-        ("ff" + of_time(NOW)[2:], ALICE, "none that an error told"),
-        (of_time(NOW), MALLORY, "told to another user"),
+        ("00" * 32, ALICE, "did not come from an error"),
+        ("00" * 20, ALICE, "did not come from an error"),
+        ("no age", ALICE, "did not come from an error"),
+        ("é" * 64, ALICE, "did not come from an error"),
+        (ids.age_of(TXN).hex(), ALICE, "did not come from an error"),
+        (of_time(NOW, b"the secret of another cluster"), ALICE, "did not come from an error"),
+        ("ff" + of_time(NOW)[2:], ALICE, "did not come from an error"),
+        (of_time(NOW), MALLORY, "age belongs to another user"),
         (of_time(NOW - at_ms(Constants().txn_age_max_ms) - 1), ALICE, "older than a transaction may become"),
     ],
 )

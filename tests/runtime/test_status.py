@@ -71,6 +71,6 @@ def test_who_waits_leaves_or_is_gone_is_told_as_all_that_answered_know_it():
 
 
 def test_a_newcomer_is_found_with_whomever_it_asked():
-    facts = status.newcomer([answer(), answer(waiting=[list(status.told_of(NEWCOMER))])], 4)
+    facts = status.newcomer([answer(), answer(waiting=[list(status.waiting_entry(NEWCOMER))])], 4)
     assert facts == NEWCOMER
     assert status.newcomer([answer()], 4) is None
