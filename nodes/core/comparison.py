@@ -1,7 +1,6 @@
-"""What replicas of a shard say to each other when they compare their rows (nodes/replicas/comparison.py).
+"""The replicas of a shard compare their rows with these messages (nodes/replicas/comparison.py).
 
-At a timestamp that is closed as of a slot, every replica that has applied the slot has the same rows, whatever it has
-applied since.
+If a timestamp is closed as of a slot, all replicas that have applied the slot have the same rows at that timestamp.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from nodes.core.engine import Evaluator
 
 
 class DigestRows(msgspec.Struct, array_like=True, tag="digest"):
-    """The Work of one replica."""
+    """Each replica runs this `Work` to compute its digest."""
 
     answer: ClassVar[Any] = Digest
 
@@ -27,8 +26,7 @@ class DigestRows(msgspec.Struct, array_like=True, tag="digest"):
 
 
 class Compare(msgspec.Struct, array_like=True, tag=93):
-    """The leader to each voter, itself included: what is the digest of these rows at `ts`, which is closed as of
-    `slot`?"""
+    """The leader asks each voter, itself included, for a digest. `rows.ts` is closed as of `slot`."""
 
     number: int
     slot: int
@@ -41,7 +39,7 @@ class Compared(msgspec.Struct, array_like=True, tag=94):
 
 
 class Differs(msgspec.Struct, array_like=True, tag=95):
-    """The leader to a replica: a majority agrees on another digest than yours."""
+    """The leader reports to a replica that its digest differs from the majority's."""
 
     number: int
 

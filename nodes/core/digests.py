@@ -1,6 +1,6 @@
-"""Parts of a shard's rows, and their digests, by which replicas compare themselves (comparison.py).
+"""Replicas compare their rows part by part, using one digest for each part (comparison.py).
 
-A *part* is a number of rows behind a place, in the order of tables and keys, as they were at one timestamp.
+A *part* is a run of consecutive rows at one timestamp, ordered by table and key.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import msgspec
 
 
 class TablePart(msgspec.Struct, array_like=True, frozen=True):
-    """Rows of the physical table behind the key `after` ([]: from the first one on)."""
+    """Selects the rows of a physical table that follow the key `after`, or all its rows if `after` is empty."""
 
     table: int
     physical: str
@@ -21,8 +21,8 @@ class TablePart(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Digest(msgspec.Struct, array_like=True, frozen=True):
-    """`hash` of all rows of the part. They end in the table at `index`, with the key `last`; there is nothing behind
-    them if `index` is the number of tables."""
+    """Holds the hash of a part, which ends with the key `last` in the table at `index`. If `index` equals the number of
+    tables, no rows follow."""
 
     hash: bytes
     index: int

@@ -1,15 +1,15 @@
-"""What a shard replica asks of its local SQL database (docs/architecture/4-engine.md).
+"""Defines the interface between a replica and its local SQL database (docs/architecture/4-engine.md).
 
-An engine holds everything the shard's state machine knows: rows and history of its tables, prepared transactions,
-outcomes, the applied slot. Two kinds of work never mix in one local transaction:
+An engine holds the whole state of a shard: rows and their history, prepared transactions, outcomes and the applied
+slot. Each local transaction does only one of three kinds of work:
 
-* **apply**: `begin`, any number of (`install`, `define`, `put_*`), an `advance` for each entry, which moves the applied
-  slot from n to n+1, `commit`: many entries share one local transaction.
-* **forget**: what the marks allow, bit by bit, in a local transaction of its own that moves no slot.
-* **evaluate**: inside a local transaction of its own that is always rolled back.
+- **Applying** calls `begin`, then `install`, `define` and `put_*` as needed, then `commit`. Many entries share one
+  local transaction, and each calls `advance` to move the applied slot from n to n+1.
+- **Forgetting** deletes a small batch of the data below the marks. It does not move the applied slot.
+- **Evaluating** runs a user's statements and is always rolled back.
 
-*Invariants*: an image finds exactly the version it names or `install` raises `ReplicaStopped` and nothing is
-committed; `_ts` rises per row; history intervals `[_ts, _end)` touch and never overlap.
+*Invariants*: an image replaces exactly the version that it names, or else `install` raises `ReplicaStopped` and nothing
+is committed. A row's `_ts` only rises. Its history intervals `[_ts, _end)` touch and never overlap.
 """
 
 from __future__ import annotations
@@ -27,16 +27,15 @@ from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef
 
 
 class StoreBlocked(Unavailable):
-    """The file of a replica cannot be written or opened for now: its disk is full or read-only, or the node has no
-    descriptor left. Nothing happened, and the same succeeds when that has passed."""
+    """A replica's file cannot be written or opened at the moment, because the disk is full or read-only or the node has
+    run out of file descriptors. Nothing happened, and the call can be retried."""
 
 
 class Evaluation(msgspec.Struct):
-    """What evaluating fragments in order gave: rows per fragment, and the net images of all of them together.
+    """Holds the rows of each evaluated fragment, and the net row images of all fragments together.
 
-    `error` is set, and then nothing else counts, when a statement failed: a constraint (23505, 23502, 23514), a range
-    (22003), division by zero (22012), `expect_rows` (code expectation_failed); `error.statement` is the fragment's
-    statement number.
+    If a statement failed, only `error` is valid, and `error.statement` is its number. Causes include a constraint
+    (23505, 23502, 23514), a range (22003), a division by zero (22012) and `expect_rows` (expectation_failed).
     """
 
     rows: list[ShardRows]
@@ -45,11 +44,11 @@ class Evaluation(msgspec.Struct):
 
 
 class Marks(msgspec.Struct, array_like=True, frozen=True):
-    """How far a shard has forgotten, in oracle timestamps; they never fall.
+    """These oracle timestamps limit how much of the past a shard keeps. They never decrease.
 
-    Ids dated at or below `late` that are unknown here will never run here. Of transactions whose home this shard is,
-    outcomes dated at or below `home` are gone, of others those at or below `late`. Versions that ended at or below
-    `horizon` are gone. `largest_ts` is the largest commit_ts applied.
+    The shard refuses unknown ids dated up to `late`. It deletes outcomes dated up to `home` if it is the transaction's
+    home, and up to `late` otherwise. It deletes row versions that ended at or below `horizon`. `largest_ts` is the
+    largest commit timestamp that it has applied.
     """
 
     late: int = 0
@@ -59,7 +58,7 @@ class Marks(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Copy(Protocol):
-    """One consistent copy of a store, as bytes that no later commit changes."""
+    """Gives access to the bytes of a consistent copy of a store. Later commits do not change them."""
 
     size: int
 
@@ -68,171 +67,172 @@ class Copy(Protocol):
 
 
 class Store(Protocol):
-    """The local database of one replica: everything that its state machine knows, as of the applied slot.
+    """A replica's local database holds the whole state of its state machine as of the applied slot.
 
-    Not thread safe, but for `sync` and `copy`, which belong into a thread. It may lose its last commits, alone and from
-    the end, but for what `sync` has confirmed.
+    Only `sync` and `copy` are thread-safe, and they should run in a worker thread. A crash may lose the most recent
+    commits, but it leaves no gaps and loses nothing that `sync` has confirmed.
     """
 
     path: Path | None
-    """Where another process finds it; None: it is in memory."""
+    """Other processes open the store at this path. It is None for a store in memory."""
     trouble: str
-    """Why the last local transaction was refused by a full disk or the like (StoreBlocked); "" since one committed."""
+    """Explains why the last local transaction raised StoreBlocked. The next commit resets it to ""."""
 
     @property
     def applied(self) -> int:
-        """The applied slot as of the last commit (0: none)."""
+        """Returns the applied slot as of the last commit, or 0."""
 
     @property
     def epoch(self) -> int:
-        """The newest epoch among the entries applied, as of the last commit."""
+        """Returns the newest epoch among the applied entries, as of the last commit."""
 
     @property
     def configuration(self) -> Configuration | None:
-        """The members of the group as of the last commit; None: those of its founding."""
+        """Returns the group's members as of the last commit, or None if they have not changed since the founding."""
 
     def begin(self) -> None: ...
     def commit(self) -> None:
-        """As every step since `begin`: ReplicaStopped, or StoreBlocked if the same may succeed later."""
+        """Like every call after `begin`, this may raise ReplicaStopped, or StoreBlocked if a retry may succeed."""
 
     def rollback(self) -> None: ...
     def set_members(self, slot: int, members: Members) -> None:
-        """The entry at `slot`, applied in this local transaction, changed the members."""
+        """Records in this local transaction that the entry at `slot` changed the members."""
 
     def advance(self, slot: int, epoch: int) -> None:
-        """An entry is applied in this local transaction. ReplicaStopped unless the applied slot is slot - 1."""
+        """Marks an entry as applied in this local transaction. Raises ReplicaStopped unless `slot` is the next one."""
 
     def sync(self) -> int:
-        """Makes durable what was committed when it began: the applied slot of then; 0 when that could not be had."""
+        """Makes all earlier commits durable and returns their applied slot. Returns 0 if that was not possible."""
 
     def copy(self) -> Copy: ...
     def close(self) -> None: ...
 
 
 class HomeMarks(msgspec.Struct, array_like=True, frozen=True):
-    """Of a coordinator group, in oracle timestamps; they never fall. `reserved`: the oracle gave nothing above it.
-    `forgotten`: decisions on ids dated at or below it are gone, and an unknown one is not taken any more."""
+    """These oracle timestamps of a coordinator group never decrease. The oracle has issued nothing above `reserved`.
+    For ids dated up to `forgotten`, the group deletes its decisions and accepts no new ones."""
 
     reserved: int = 0
     forgotten: int = 0
 
 
 class Decisions(Store, Protocol):
-    """A coordinator group's store."""
+    """Stores the state of a coordinator group."""
 
     def marks(self) -> HomeMarks: ...
     def undone(self) -> Iterator[tuple[bytes, bytes]]:
-        """Ids and records of the commits that are not done."""
+        """Yields the id and record of each commit that some shard has yet to acknowledge."""
 
     def decision(self, txn: bytes) -> bytes | None: ...
     def decisions_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
         """Returns one short page of the ids below `txn` and their decisions, newest first."""
 
     def newest(self) -> int:
-        """The greatest date of a decision's id or of a key; 0 if there is none."""
+        """Returns the latest date of any decided id or client key, or 0."""
 
     def put(
         self, decided: Iterable[tuple[bytes, bytes]], begun: Iterable[bytes], done: Iterable[bytes], marks: HomeMarks
     ) -> None: ...
     def key(self, key: bytes) -> bytes | None: ...
     def put_keys(self, records: Iterable[tuple[bytes, int, bytes]]) -> None:
-        """Client keys with their dates and records; a newer record replaces an older one."""
+        """Stores (client key, date, record) triples. A newer record replaces an older one."""
 
     def forget(self, most: int) -> bool:
-        """Remove at most `most` of each kind that lies at or below the mark; True if there may be more."""
+        """Deletes up to `most` records of each kind at or below the mark. Returns True if more may remain."""
 
 
 class Incoming(Protocol):
-    """A copy of another replica's store on its way in."""
+    """Receives a copy of another replica's store."""
 
     def write(self, offset: int, data: bytes) -> None: ...
     def seal(self) -> None:
-        """All of it is written: make it durable. In a thread."""
+        """Makes the complete copy durable. Runs in a worker thread."""
 
     def install(self) -> Store:
-        """It is the group's store from now on, durably."""
+        """Durably replaces the group's store with this copy."""
 
     def discard(self) -> None:
-        """It is not wanted any more."""
+        """Deletes the copy."""
 
 
 class Stores(Protocol):
-    """All stores of a node."""
+    """Manages all stores of a node."""
 
     def open(self, group: str) -> Store:
-        """StoreDamaged if it does not hold what was written."""
+        """Opens the group's store. Raises StoreDamaged if it is corrupt."""
 
     def incoming(self, group: str) -> Incoming: ...
     def retire(self, group: str, store: Store) -> None:
-        """A store that was replaced is closed and goes. In a thread, for a read may still run on it."""
+        """Closes and deletes a replaced store. Runs in a worker thread, because a read may still be using it."""
 
     def set_aside(self, group: str) -> None:
-        """The group's store is damaged, and the next one to be opened is empty. In a thread, if it is open."""
+        """Moves a damaged store away, so that `open` creates an empty one. Needs a worker thread if it is open."""
 
     def drop(self, group: str, store: Store | None) -> None:
-        """This node holds the group no more: its store is closed, and whatever there is of it goes."""
+        """Closes and deletes the store of a group that this node has left."""
 
 
 class Evaluator(Protocol):
-    """What runs users' statements on the store of a shard: the shard's own engine, or a helper process beside it.
-    `path` as of Store."""
+    """Runs users' statements on the store at `path`, either in the shard's own engine or in a helper process."""
 
     path: Path | None
 
     def evaluate(
         self, fragments: Sequence[Fragment], earlier: Sequence[Image] = (), budget_ms: float = 0
     ) -> Evaluation:
-        """`earlier`: images that an evaluation of the same transaction gave; this one goes on from there, and its
-        images are those of both. Never raises for what a client sent, but TakesLong when `budget_ms` is set and is not
-        enough. Not to be called between begin and commit."""
+        """Evaluates the fragments on top of the transaction's `earlier` images, and returns the images of both.
+
+        Raises TakesLong if it exceeds a nonzero `budget_ms`, but never raises for a client's mistake. It must not be
+        called between `begin` and `commit`.
+        """
 
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
-        """A snapshot read at `ts` (`fragment.snapshot_sql`), in a local transaction of its own. StoreError for what the
-        statement itself does wrong (division by zero …), for results over the bound, and for a `ts` below the horizon;
-        TakesLong as `evaluate`."""
+        """Runs `fragment.snapshot_sql` at `ts` in its own local transaction. Raises StoreError if the statement fails,
+        its result is too large, or `ts` is below the horizon. Raises TakesLong like `evaluate`."""
 
     def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
-        """Of the first rows of these tables at `ts`, behind the keys that are named. StoreError as `read`."""
+        """Returns the digest of the next rows after the given keys, as of `ts`. Raises StoreError like `read`."""
 
     @property
     def catalog_version(self) -> int:
-        """That of the newest DDL carried out here (uncommitted included)."""
+        """Returns the catalog version of the newest DDL applied here, even if it is not committed yet."""
 
     def tables(self) -> list[TableDef]:
-        """All that are not dropped, in the order of their ids."""
+        """Returns the tables that have not been dropped, ordered by id."""
 
     def table_named(self, name: str) -> TableDef | None: ...
 
     def dropped_since(self, ts: int) -> list[TableDef]:
-        """The tables that were there at `ts` and are dropped now; none whose end the horizon has passed."""
+        """Returns the tables that existed at `ts` and were dropped later, unless the horizon has passed the drop."""
 
 
 class Engine(Store, Evaluator, Protocol):
-    """A shard's store."""
+    """Stores the state of a shard."""
 
     def table(self, table: int) -> TableDef | None:
-        """The definition this shard holds, as of the last apply (uncommitted included)."""
+        """Returns the table's last applied definition, even if it is not committed yet."""
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
-        """May a plan of this version of the table read at `ts`? SnapshotTooOld when the table was made later."""
+        """Returns whether a plan for this table version may read at `ts`. Raises SnapshotTooOld if the table was
+        created after `ts`."""
 
     # -- apply
     def install(self, images: Sequence[Image], commit_ts: int) -> None: ...
     def define(self, ddl: Ddl, commit_ts: int) -> None:
-        """Carry out a DDL. A dropped table's rows stay for snapshots from before."""
+        """Applies a DDL statement. A dropped table keeps its rows for earlier snapshots."""
 
     def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None: ...
     def drop_prepared(self, txns: Iterable[bytes]) -> None: ...
     def prepared(self) -> Iterator[tuple[bytes, bytes]]: ...
     def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], at_home: bool) -> None:
-        """`at_home`: this shard is the transactions' home, so that their records are kept for longer."""
+        """Stores outcomes. They are kept longer if this shard is the transactions' home (`at_home`)."""
 
     def outcome(self, txn: bytes, at_home: bool) -> bytes | None: ...
     def home_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
         """Returns one short page of the ids below `txn` whose home this shard is, and their outcomes, newest first."""
 
     def newest_outcome(self) -> bytes:
-        """The greatest id with a record, b"" if there is none."""
+        """Returns the greatest id that has an outcome, or b""."""
 
     @property
     def marks(self) -> Marks: ...
@@ -240,4 +240,4 @@ class Engine(Store, Evaluator, Protocol):
 
     # -- forget
     def forget(self, most: int) -> bool:
-        """Remove at most `most` of what lies at or below the marks; True if there may be more."""
+        """Deletes up to `most` records at or below the marks. Returns True if more may remain."""

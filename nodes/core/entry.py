@@ -1,4 +1,4 @@
-"""What replicated logs hold."""
+"""Defines the entry of a replicated log."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One log entry: `epoch` is the one it was first proposed in; `data` b"" is nothing (a no-op)."""
+    """An entry keeps the `epoch` in which it was first proposed. Empty `data` makes it a no-op."""
 
     slot: int
     epoch: int

@@ -1,16 +1,16 @@
-"""How a cluster begins, once (docs/architecture/1-shape.md).
+"""The first nodes of a cluster run this protocol once to found it (docs/architecture/1-shape.md).
 
     founder                             n1 (the lowest number)
       │ Here(incarnation) ───────────────> collects all founders
-      │ <──────────────────────── Found(founding)      durable at n1 before it leaves
-      │ FoundAck ────────────────────────>             durable here before it leaves
+      │ <──────────────────────── Found(founding)      sent once it is durable at n1
+      │ FoundAck ────────────────────────>             sent once it is durable here
       │ <──────────────────────── Open                  all have it: elections may begin
 
-Everything is repeated until answered. A node that holds the founding but not Open asks any other with Here. So does one
-that wants to join later, until an operator has added it: then it is told Open as well.
+Every message is repeated until it is answered. A node that has the founding but missed Open sends Here to the others. A
+node that joins later does the same, and receives Open once an operator has added it.
 
-*Invariants*: no election before the founders' list and the cluster id are durable on all founders. A node whose
-incarnation is not the founding's is a stranger under a known name: its disk was lost or swapped; it does not vote.
+*Invariants*: no election starts before the list of founders and the cluster id are durable on all founders. A node
+whose incarnation differs from the one in the founding has lost or swapped its disk. It is a stranger and does not vote.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ REPEAT_TICKS = 4
 
 
 class Founding(msgspec.Struct, array_like=True, frozen=True, tag=190):
-    """Record and message: what was decided once. `incarnations` by node number."""
+    """This record and message holds the cluster's permanent settings. `incarnations` is keyed by node number."""
 
     cluster_id: bytes
     incarnations: dict[int, bytes]
@@ -36,23 +36,23 @@ class Founding(msgspec.Struct, array_like=True, frozen=True, tag=190):
 
 
 class Incarnation(msgspec.Struct, array_like=True, frozen=True, tag=191):
-    """Record: what this data directory was drawn as, before anything else."""
+    """Records the random identity of this data directory. It is the first record in the journal."""
 
     incarnation: bytes
 
 
 class Opened(msgspec.Struct, array_like=True, frozen=True, tag=192):
-    """Record: all founders hold the founding."""
+    """Records that all founders have the founding."""
 
 
 class Boot(msgspec.Struct, array_like=True, frozen=True, tag=193):
-    """Record: the number of this life of the node; durable before an id is minted in it."""
+    """Records how often the node has started. It is durable before the node creates any transaction id."""
 
     number: int
 
 
 class Here(msgspec.Struct, array_like=True, tag=60):
-    """`host`, `port`: where the sender is dialled."""
+    """Announces a node and the address at which it accepts connections."""
 
     incarnation: bytes
     founding: Founding | None
@@ -74,7 +74,7 @@ class Open(msgspec.Struct, array_like=True, tag=63):
 
 
 class Stranger(msgspec.Struct, array_like=True, tag=64):
-    """You are not who was founded under your name."""
+    """Rejects a node that is not the member that the cluster knows under its name."""
 
     words: str
 
@@ -84,10 +84,12 @@ Record = Founding | Incarnation | Opened | Boot
 
 
 class Founder:
-    """One node's part. `send(node, message)`; `save(record, then)` calls `then` when the record is durable; `opened`
-    is called once when elections may begin; `refused(words)` when this node must not take part. `roster()` tells who
-    has joined or gone since the founding; `waiting` are those who ask to be let in; `contacts` are no founders, but may
-    let this node in as well."""
+    """Runs the founding protocol on one node.
+
+    `save(record, then)` must call `then` once the record is durable. `opened` is called once, when elections may begin,
+    and `refused` if this node must not take part. `roster()` returns the nodes that joined or left after the founding.
+    `contacts` are not founders, but can admit this node too. `waiting` holds the nodes that ask to join.
+    """
 
     def __init__(
         self,
@@ -128,10 +130,10 @@ class Founder:
             self.ask()
 
     def ask(self) -> None:
-        """Tell all others that this node is there."""
+        """Announces this node to all others."""
         if self.me == min(self.nodes):
             self._lead()
-        durable = self.founding if self._is_durable else None  # what it names, it acknowledges
+        durable = self.founding if self._is_durable else None  # sending the founding acknowledges it
         for node in self.known:
             if node != self.me:
                 self._send(node, Here(self._incarnation, durable, *self._address))
@@ -162,7 +164,7 @@ class Founder:
                 self._acknowledged.add(sender)
 
     def _on_newcomer(self, sender: int, message: Here) -> None:
-        """Who was no founder is let in when an operator has added it."""
+        """Admits a node that is not a founder, once an operator has added it."""
         if self.founding is None or not self.is_open:
             return
         roster, facts = self._roster(), NodeFacts(sender, message.incarnation, message.host, message.port)
@@ -218,14 +220,14 @@ class Founder:
             self._hold(message.founding, self._open)
 
     def _is_named(self, message: Open) -> bool:
-        """Is this node a founder, or has it been let in since?"""
+        """Returns whether this node is a founder or was admitted later."""
         joined = facts_of(message.roster, self.me)
         incarnation = joined.incarnation if joined is not None else message.founding.incarnations.get(self.me)
         return incarnation == self._incarnation
 
     def _open(self) -> None:
         if not self.is_open:
-            assert self.founding is not None, "opened without a founding"
+            assert self.founding is not None, "the cluster opened without a founding"
             self.is_open = True
             founding = self.founding
 

@@ -1,7 +1,7 @@
-"""What a state machine may ask of its surroundings, and what its surroundings ask of it.
+"""Defines the interface between a state machine and its host.
 
-A machine does nothing itself: it proposes entries, sends messages, asks for a read index or a timestamp. The host is
-the group's driver (nodes/replicas/group.py) or a test's.
+A machine does no I/O. It asks its host to propose entries, send messages, and obtain read indexes and timestamps. The
+host is the group's driver (nodes/replicas/group.py) or a test.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ GATEWAY = "gateway"
 
 
 class Host(Protocol):
-    """One replica's surroundings. `now` counts ticks; `clock_ms` is only reported; `leader` is a hint (0: none)."""
+    """Hosts one replica. `now` counts ticks, `clock_ms` is for reports only, and `leader` is a hint (0: unknown)."""
 
     node: int
     group: str
@@ -34,62 +34,61 @@ class Host(Protocol):
 
     @property
     def refusal(self) -> ErrorInfo | None:
-        """What those are told who want to write while the node's disk is nearly full, or cannot be written."""
+        """Returns the error for new writes while the node's disk is nearly full or not writable."""
 
     @property
     def leader(self) -> int: ...
 
     def propose(self, data: bytes) -> bool:
-        """Append in the epoch that is served; False when this replica does not lead it any more."""
+        """Appends an entry in the served epoch. Returns False if this replica no longer leads in that epoch."""
 
     def confirm(self, then: Callable[[bool], None], is_read: bool = True) -> None:
-        """A read index: `then(True)` after a quorum round begun now, `then(False)` when leadership is lost. Who reads
-        nothing that was applied need not wait until all of it is."""
+        """Calls `then(True)` after a new quorum round, or `then(False)` if the leadership is lost. With `is_read`, it
+        also waits until the read index is applied."""
 
     def timestamp(self, then: Callable[[int], None]) -> None:
-        """An oracle value, drawn after this call."""
+        """Calls `then` with a timestamp that the oracle issued after this call."""
 
     def send(self, node: int, target: str, message: Any) -> None:
-        """To a group's replica, or the GATEWAY, on a node."""
+        """Sends a message to a node. `target` is the name of a group, or GATEWAY."""
 
     def to_leader(self, group: str, message: Any) -> None:
-        """To the node that probably leads the group; dropped when none is known."""
+        """Sends a message to the group's presumed leader, or drops it if no leader is known."""
 
     def read(self, job: Callable[[], Any], then: Callable[[Any, BaseException | None], None]) -> None:
-        """Run `job` in a thread; `then(result, error)` on the loop."""
+        """Runs `job` in a thread, and calls `then(result, error)` on the event loop."""
 
     def work(self, work: Work, user: int, timeout_ms: int, then: Then) -> Callable[[], None]:
-        """Have a helper process do it on this replica's store, as that is now; `then(answer, error)` on the loop. The
-        `user` who asks has his share of the helpers. The function that is returned gives it up: `then` is not called
-        any more, and the helper stops."""
+        """Runs `work` on the current store in a helper process, within the user's share of helpers, and calls `then` on
+        the event loop. Returns a cancel function, which stops the helper and suppresses the call."""
 
     def note(self, step: str, txn: bytes, detail: Any = None) -> None:
-        """For the trace of `txn` (nodes/core/txn/steps.py); costs little, decides nothing."""
+        """Adds a step to the trace of `txn` (nodes/core/txn/steps.py). This is cheap and affects no decision."""
 
 
 class Machine(Protocol):
-    """The state machine of a group's replica."""
+    """Each replica runs a state machine. `apply`, `receive`, `tick` and `flush` may raise ReplicaStopped."""
 
     def apply(self, entries: list[Entry]) -> None:
-        """Chosen entries, in order, some perhaps a second time after a restart."""
+        """Applies chosen entries in order. After a restart, some may arrive a second time."""
 
     def lead(self) -> None:
-        """An entry of this replica's own epoch is applied: serve."""
+        """Starts serving, now that an entry of this leader's own epoch is applied."""
 
     def conclude(self) -> None:
-        """The leadership is about to be handed over: what was to be proposed later is proposed now."""
+        """Proposes all deferred entries, because the leadership is about to be handed over."""
 
     def unlead(self) -> None:
-        """No longer the leader: nothing that is not applied may be relied on."""
+        """Stops serving. From now on the machine may rely only on applied entries."""
 
     def receive(self, sender: int, message: Any) -> None:
-        """Any message, whether leading or not."""
+        """Handles any message, whether or not this replica leads."""
 
     def tick(self) -> None: ...
 
     def flush(self) -> None:
-        """What was applied goes into the store now, all of it. ReplicaStopped, as of `apply`, `receive` and `tick`."""
+        """Writes all applied entries to the store."""
 
     @property
     def holds_open(self) -> bool:
-        """It leads interactive transactions that end when it leads no longer."""
+        """Returns whether a change of leader would abort open interactive transactions."""

@@ -1,14 +1,12 @@
-"""The lock table of one shard leader: multi-granularity locks, wound-wait by age.
+"""A shard's leader keeps multi-granularity locks in this table, and prevents deadlocks by wound-wait.
 
-Nodes of the tree are `(table, key)`; key b"" is the whole table on this shard. Modes are Gray's IS IX S SIX X (Gray,
-Lorie, Putzolu, Traiger 1976). A request asks for all its nodes at once and gets all of them or waits, holding what it
-held before. It waits for conflicting holders and for *older* conflicting waiters only, upgrades too.
+Locks form a tree of `(table, key)` nodes, where the key b"" means the whole table on this shard. The modes are IS, IX,
+S, SIX and X (Gray, Lorie, Putzolu, Traiger 1976). A request gets all its locks at once, or waits and keeps its earlier
+ones. Every request, including an upgrade, waits only for conflicting holders and for *older* conflicting waiters.
 
-*Invariants*: no two transactions hold conflicting modes of a node. A younger one never makes an older one wait but by
-holding what the older one wounds. `settle` grants in order of age.
-
-*Left out*: who may be ended by a wound, and how; the participant decides.
-
+*Invariants*: no two transactions hold conflicting modes on a node. An older transaction waits for a younger one only if
+it also wounds it. Waiters get their locks in order of age.
+*Left out*: the participant decides whether and how a wound aborts a transaction.
 See docs/architecture/5-shard-transactions.md.
 """
 
@@ -36,8 +34,8 @@ JOIN = tuple(tuple(_join(a, b) for b in range(5)) for a in range(5))
 
 
 class Waiter:
-    """A transaction that waits for `need`, a list of (node, mode). A client may have begun several with one age. Their
-    ids then decide, for two that are equally old could wait for each other."""
+    """A transaction waits for `need`, a list of (node, mode). A client may begin several transactions with the same
+    age, so the id breaks ties. Otherwise they could wait for each other."""
 
     __slots__ = ("age", "need", "txn")
 
@@ -48,8 +46,6 @@ class Waiter:
 
 
 class LockTable:
-    """Locks of one shard, in the memory of its leader."""
-
     def __init__(self) -> None:
         self._holders: dict[Node, dict[bytes, int]] = {}
         self._held: dict[bytes, dict[Node, int]] = {}
@@ -57,10 +53,10 @@ class LockTable:
         self._waiters: dict[bytes, Waiter] = {}
         self._queues: dict[Node, dict[bytes, Waiter]] = {}
 
-    # -- what is asked
+    # -- acquiring and releasing
 
     def request(self, txn: bytes, age: bytes, need: Iterable[tuple[Node, int]]) -> bool:
-        """True: all granted. False: `txn` now waits; `wounds_of(txn)` names whom it wounds."""
+        """Grants all locks and returns True, or queues `txn` and returns False. `wounds_of` then names its victims."""
         assert txn not in self._waiters, "a transaction waits for one request at a time"
         waiter = Waiter(txn, age, list(need))
         if not self._is_blocked(waiter):
@@ -72,11 +68,11 @@ class LockTable:
         return False
 
     def is_free(self, txn: bytes, age: bytes, need: Iterable[tuple[Node, int]]) -> bool:
-        """Would `request` grant all of it at once?"""
+        """Returns whether `request` would grant all these locks at once."""
         return not self._is_blocked(Waiter(txn, age, list(need)))
 
     def release(self, txn: bytes) -> list[bytes]:
-        """Everything `txn` holds or waits for goes; returns who is granted by that, oldest first."""
+        """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, oldest first."""
         touched = list(self._drop_waiter(txn))
         for node in self._held.pop(txn, ()):
             holders = self._holders[node]
@@ -85,31 +81,31 @@ class LockTable:
                 del self._holders[node]
             touched.append(node)
         self._ages.pop(txn, None)
-        return self._settle(touched)
+        return self._grant_waiters(touched)
 
     def grow_older(self, txn: bytes, age: bytes) -> list[bytes]:
-        """`txn` counts as that much older from now on; returns who is granted by that."""
+        """Gives `txn` an older age. Returns the transactions that this unblocks."""
         if txn in self._ages:
             self._ages[txn] = age
         waiter = self._waiters.get(txn)
         if waiter is None:
             return []
         waiter.age = age
-        return self._settle([node for node, _ in waiter.need])
+        return self._grant_waiters([node for node, _ in waiter.need])
 
     def rebuild(self, txn: bytes, age: bytes, held: Iterable[tuple[Node, int]]) -> None:
-        """A new leader grants what an unresolved prepare holds."""
+        """Restores the locks of a prepared transaction on a new leader."""
         waiter = Waiter(txn, age, list(held))
         assert not self._is_blocked(waiter), "two prepared transactions hold conflicting locks"
         self._grant(waiter)
 
-    # -- what is seen
+    # -- queries
 
     def held_by(self, txn: bytes) -> dict[Node, int]:
         return self._held.get(txn, {})
 
     def wounds_of(self, txn: bytes) -> dict[bytes, Node]:
-        """The younger holders that the waiting `txn` conflicts with, and where."""
+        """Maps each younger holder that blocks `txn` to a node on which they conflict."""
         waiter = self._waiters[txn]
         found: dict[bytes, Node] = {}
         for node, mode in waiter.need:
@@ -127,11 +123,11 @@ class LockTable:
         return bool(self._waiters)
 
     def waiting(self) -> list[bytes]:
-        """All that wait, oldest first."""
+        """Returns all waiting transactions, oldest first."""
         return [w.txn for w in sorted(self._waiters.values(), key=lambda w: w.age)]
 
     def conflicting(self, need: Iterable[tuple[Node, int]]) -> dict[bytes, None]:
-        """Holders whose modes conflict with `need` (a reader that takes no lock asks whom it must wait for)."""
+        """Returns the holders that conflict with `need`. Snapshot reads take no locks, but may wait for these."""
         found: dict[bytes, None] = {}
         for node, mode in need:
             for other, held in self._holders.get(node, {}).items():
@@ -140,8 +136,8 @@ class LockTable:
         return found
 
     def blocker_of(self, txn: bytes) -> tuple[bytes, Node] | None:
-        """One transaction that the waiting `txn` waits for, and where (for the words of an error): who holds the lock,
-        else an older one that waits for it; None if it does not wait."""
+        """Returns a transaction that blocks `txn` and the contested node, for error messages. Prefers a holder to an
+        older waiter. Returns None if `txn` is not waiting."""
         waiter = self._waiters.get(txn)
         if waiter is None:
             return None
@@ -152,7 +148,7 @@ class LockTable:
                     return other, node
         for node, mode in waiter.need:
             others = (other for other in self._queues[node].values() if other.age < waiter.age)
-            older = self._in_front(others, node, self._target(txn, node, mode))
+            older = self._conflicting_waiter(others, node, self._target(txn, node, mode))
             if older is not None:
                 return older.txn, node
         return None
@@ -164,7 +160,7 @@ class LockTable:
     def __len__(self) -> int:
         return len(self._held) + len(self._waiters)
 
-    # -- how it is decided
+    # -- granting
 
     def _target(self, txn: bytes, node: Node, mode: int) -> int:
         held = self._held.get(txn)
@@ -187,12 +183,12 @@ class LockTable:
                         return True
             if queue:
                 older = (other for other in queue.values() if other.age < waiter.age)
-                if self._in_front(older, node, target) is not None:
+                if self._conflicting_waiter(older, node, target) is not None:
                     return True
         return False
 
-    def _in_front(self, others: Iterable[Waiter], node: Node, target: int) -> Waiter | None:
-        """One of these that waits for a mode of the node that conflicts with `target`."""
+    def _conflicting_waiter(self, others: Iterable[Waiter], node: Node, target: int) -> Waiter | None:
+        """Returns one of `others` that waits for `node` in a mode that conflicts with `target`."""
         for other in others:
             for wanted, mode in other.need:
                 if wanted == node and CONFLICT[self._target(other.txn, node, mode)][target]:
@@ -225,7 +221,7 @@ class LockTable:
                     del self._queues[node]
         return [node for node, _ in waiter.need]
 
-    def _settle(self, touched: list[Node]) -> list[bytes]:
+    def _grant_waiters(self, touched: list[Node]) -> list[bytes]:
         candidates: dict[bytes, Waiter] = {}
         for node in touched:
             candidates.update(self._queues.get(node, {}))

@@ -1,16 +1,13 @@
-"""Who is in a group, and how that changes: one voter at a time, by entries of the group's own log.
+"""A group changes its members one voter at a time, through entries in its own log (Ongaro's dissertation, chapter 4).
 
-`Members` says who votes and who only learns. A node joins a group as a learner; when it is near it becomes a voter; who
-shall leave is removed then. What an operator wants stands in the members of `s0` (its roster), which every node
-follows; each group's leader does the next step towards it (`next_step`), whoever leads and however often it falls.
+A node joins as a learner and becomes a voter once it has caught up. Then the leaving node is removed. The operator's
+orders are kept in the roster, which is part of the members of `s0` and reaches every node. Each group's current leader
+derives its `next_step` from the roster, so a change survives any number of failovers.
 
-*Invariants*: two sets of voters that follow on each other have a member in common in any two majorities, for they
-differ by one voter at most. A node that a group has parted with never comes back to it, and a node's number is never
-given twice: with its replica went what it had promised, and late answers of that one must not count for another.
-
-*Left out*: joint consensus, which changes many at once. Ongaro's dissertation, chapter 4.
-
-See docs/architecture/10-members.md.
+*Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A removed node never
+returns to its group, and node numbers are never reused: the old replica's promises were deleted with it, and its late
+answers must not count for a new replica.
+*Left out*: joint consensus, which changes many voters at once. See docs/architecture/10-members.md.
 """
 
 from __future__ import annotations
@@ -21,11 +18,11 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-MARK = b"\xc1"  # an entry that begins so changes the members: no MessagePack begins with this byte
+MARK = b"\xc1"  # starts an entry that changes the members; MessagePack never starts with this byte
 
 
 class NodeFacts(msgspec.Struct, array_like=True, frozen=True):
-    """A node that joined after the founding: what its data directory was drawn as, and where it is dialled."""
+    """Holds the identity and address of a node that joined after the founding."""
 
     number: int
     incarnation: bytes
@@ -34,8 +31,8 @@ class NodeFacts(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Roster(msgspec.Struct, array_like=True, frozen=True):
-    """The nodes of the cluster, beside its founders. `leaving`: node -> who takes its place (0: whoever has room);
-    `gone`: numbers of nodes that were removed, the founders among them too."""
+    """Lists the changes to the cluster's nodes since the founding. `leaving` maps a node to its successor (0: any node
+    with room). `gone` holds the numbers of all removed nodes, including founders."""
 
     joined: tuple[NodeFacts, ...] = ()
     leaving: dict[int, int] = {}
@@ -43,9 +40,11 @@ class Roster(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Members(msgspec.Struct, array_like=True, frozen=True):
-    """Node numbers; of the voters the preferred leader first. `former` were members once; `roster` counts in those of
-    `s0` alone. `roster_slot`: by the roster of which slot of `s0` this group changed last: who knows an older one only
-    must not undo what was done by a newer."""
+    """Lists a group's current and former members by node number. The first voter is the preferred leader.
+
+    Only `s0` uses `roster`. `roster_slot` is the slot of `s0` whose roster caused this group's last change. A leader
+    that knows only an older roster must not undo that change.
+    """
 
     voters: tuple[int, ...]
     learners: tuple[int, ...] = ()
@@ -66,7 +65,7 @@ class Members(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Configuration(NamedTuple):
-    """The members as the entry at `slot` (0: the founding) says."""
+    """Holds the members that the entry at `slot` set. Slot 0 stands for the founding."""
 
     slot: int
     members: Members
@@ -77,12 +76,11 @@ def facts_of(roster: Roster, node: int) -> NodeFacts | None:
 
 
 def founded(*voters: int) -> Configuration:
-    """The members of a group that begins."""
     return Configuration(0, Members(voters))
 
 
 class Joined(msgspec.Struct, array_like=True, frozen=True, tag=196):
-    """Record: this replica began, with nothing, when the `members` of `slot` were chosen."""
+    """Records that this replica started empty when the `members` of `slot` were chosen."""
 
     slot: int
     members: Members
@@ -93,13 +91,13 @@ class Joined(msgspec.Struct, array_like=True, frozen=True, tag=196):
 
 
 class Left(msgspec.Struct, array_like=True, frozen=True, tag=197):
-    """Record: as of the members of `slot` this node holds no replica of the group."""
+    """Records that this node has no replica of the group since the membership change at `slot`."""
 
     slot: int
 
 
 class ChangeRefused(Exception):
-    """The members cannot be changed so, or not now; nothing was appended. The words say why."""
+    """A membership change is unsafe or comes too early. Nothing was appended."""
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -107,7 +105,6 @@ _decode_members = msgspec.msgpack.Decoder(Members).decode
 
 
 def encode_members(members: Members) -> bytes:
-    """The data of an entry."""
     return MARK + encode(members)
 
 
@@ -120,18 +117,18 @@ def newer(one: Configuration, other: Configuration) -> Configuration:
 
 
 def check_change(old: Members, new: Members, leader: int) -> None:
-    """ChangeRefused unless any majority of the one meets any of the other. A leader that shall leave hands over first:
-    else it could hold alone what the others need to go on (case R19)."""
+    """Raises ChangeRefused unless every old majority overlaps every new one. A leaving leader must hand over first, or
+    it could be the only holder of entries that the others need (case R19)."""
     if leader not in new.voters:
         raise ChangeRefused(f"n{leader} leads, and has to hand over before it leaves")
     if len(set(new.all)) != len(new.all) or not new.voters:
-        raise ChangeRefused(f"these are no members: {new}")
+        raise ChangeRefused(f"the members need a voter and must be distinct: {new}")
     if len(set(old.voters) ^ set(new.voters)) > 1:
-        raise ChangeRefused(f"from voters {old.voters} to {new.voters} is more than one step")
+        raise ChangeRefused(f"changing the voters from {old.voters} to {new.voters} is more than one step")
     if back := set(new.all).intersection(old.former):
-        raise ChangeRefused(f"who was a member once does not come back: {sorted(back)}")
+        raise ChangeRefused(f"a former member does not come back: {sorted(back)}")
     if gone := set(old.all + old.former).difference(new.all + new.former):
-        raise ChangeRefused(f"who is removed is a former member from then on: {sorted(gone)}")
+        raise ChangeRefused(f"a removed node must be listed as a former member: {sorted(gone)}")
 
 
 def next_step(
@@ -141,11 +138,11 @@ def next_step(
     choose: Callable[[], int],
     is_near: Callable[[int], bool],
 ) -> Members | None:
-    """What a group's leader should change next, so that nobody who is `leaving` is a member, and there are as many
-    voters as there are nodes for, up to `most_voters`, which is what the group was founded with; None: nothing, or
-    nothing yet. `choose` names a node without a replica that could hold one, 0 if there is none; `is_near` says which
-    learner may vote by now. While all voters are leaving there is nobody whom the leader could hand over to, so first
-    comes one who stays.
+    """Returns the members that a group's leader should propose next, or None if there is nothing to do now.
+
+    The steps remove all `leaving` nodes and fill the group up to `most_voters`, its size at the founding. `choose`
+    returns a node that could take a new replica, or 0. `is_near` says whether a learner has caught up. If all voters
+    are leaving, a new one is added first, so that the leader can hand over to it.
     """
     going = next((node for node in members.voters if node in leaving), 0)
     staying = [node for node in members.voters if node not in leaving]
@@ -155,7 +152,7 @@ def next_step(
     successor = _successor(members, leaving, going, choose) if places > 0 else 0
     others = [node for node in members.learners if node != successor]
     unwanted = [node for node in others if node in leaving] or others[max(0, places - 1) :]
-    if unwanted:  # who is sent away never comes back, so that is done only to those for whom there is no place
+    if unwanted:  # a removed learner can never return, so it stays as long as there is a place for it
         return without(members, unwanted[0])
     if not successor:
         return without(members, going) if going and len(members.voters) > 1 else None
@@ -167,8 +164,8 @@ def next_step(
 def next_roster_step(
     members: Members, most_voters: int, is_near: Callable[[int], bool], is_free: Callable[[int], bool]
 ) -> Members | None:
-    """The same for `s0`, in which every node is a member, a learner if it is no voter. A node leaves it last, when it
-    `is_free` of all other groups, and is gone then."""
+    """Works like `next_step` for `s0`, where every node is a voter or a learner. A node leaves `s0`, and with it the
+    cluster, only when it `is_free` of all other groups."""
     leaving = members.roster.leaving
     for node in leaving:
         is_spare = node not in members.voters or len(members.voters) > most_voters
@@ -183,9 +180,10 @@ def next_roster_step(
 
 
 def _successor(members: Members, leaving: Mapping[int, int], going: int, choose: Callable[[], int]) -> int:
-    """Who takes the place of `going`, or one that is free (0): as was said, else a learner that is there already, else
-    as chosen; 0: nobody. Who was said may not be able to: it learned here once and was sent away, for another one was
-    wanted."""
+    """Returns the node that replaces `going` (or fills a vacancy, if `going` is 0), or 0 if there is none.
+
+    Prefers the operator's choice unless it is ineligible, as a removed learner is, and then an existing learner.
+    """
     wanted = leaving.get(going, 0)
     if wanted and wanted not in leaving and wanted not in members.voters + members.former:
         return wanted
@@ -194,7 +192,7 @@ def _successor(members: Members, leaving: Mapping[int, int], going: int, choose:
 
 
 def promoted(members: Members, successor: int, going: int = 0) -> Members:
-    """`successor` votes, in front of the one that it will replace, or last: who is first is preferred as leader."""
+    """Makes `successor` a voter. It is placed before `going`, to inherit its rank as preferred leader, or last."""
     place = members.voters.index(going) if going else len(members.voters)
     voters = (*members.voters[:place], successor, *members.voters[place:])
     learners = tuple(node for node in members.learners if node != successor)

@@ -1,12 +1,11 @@
-"""The timestamp oracle: 64 bits, 48 of milliseconds of a majority's clock and 16 of counter.
+"""The oracle issues 64-bit timestamps: 48 bits of milliseconds from a majority's clock, and a 16-bit counter.
 
-`Oracle` lives at the leader of `c1`. It hands out only below its *reservation*, an applied entry of its own epoch; a
-new leader starts at the highest reservation in the log. `TimestampDesk` lives on every node: it gathers who asks in
-one loop turn into one numbered message, and an answer serves only those who waited when that message first left.
+`Oracle` runs on the leader of `c1`. It issues values only up to its *reservation*, an applied entry of its own epoch. A
+new leader starts at the highest reservation in the log. `TimestampDesk` runs on every node and batches the requests of
+one loop turn into a numbered message. A reply serves only the callers that waited when that message was first sent.
 
-*Invariants*: no value is given twice, and if one was answered before another was asked for, it is the smaller.
+*Invariants*: no value is issued twice. If one was answered before another was requested, it is the smaller one.
 *Left out*: the quorum round that proves the leadership (the log's read index), and leases.
-
 See docs/architecture/6-two-phase-commit.md.
 """
 
@@ -17,16 +16,16 @@ from collections.abc import Callable
 import msgspec
 
 SHIFT = 16
-COUNTED_MS = 100  # milliseconds' worth of values, to be counted through: some six million
+COUNTED_MS = 100  # reserved beyond the last issued value; this is about six million timestamps
 
 
 def at_ms(clock_ms: int) -> int:
-    """The first timestamp of a millisecond."""
+    """Returns the first timestamp of a millisecond."""
     return clock_ms << SHIFT
 
 
 class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
-    """`count` oracle values for `node`; (boot, number) names the message, a repeat carries the same."""
+    """Requests `count` timestamps. (boot, number) identifies the request, and stays the same when it is resent."""
 
     node: int
     boot: int
@@ -35,7 +34,7 @@ class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
 
 
 class TimestampReply(msgspec.Struct, array_like=True, tag=18):
-    """first, first+1 … are the values."""
+    """Grants consecutive timestamps, starting at `first`."""
 
     boot: int
     number: int
@@ -43,7 +42,7 @@ class TimestampReply(msgspec.Struct, array_like=True, tag=18):
 
 
 class Oracle:
-    """What the leader of `c1` has given (`given`) and may give (`limit`)."""
+    """Tracks the last timestamp that the leader of `c1` has issued (`given`) and the last it may issue (`limit`)."""
 
     def __init__(self) -> None:
         self.given = 0
@@ -51,15 +50,15 @@ class Oracle:
         self.proposed = 0
 
     def lead(self, reserved: int) -> None:
-        """A new leader: nothing may be given before a reservation of its own epoch is applied."""
+        """Starts a leadership, which issues nothing until a reservation of its own epoch is applied."""
         self.given = self.limit = self.proposed = reserved
 
     def on_reserved(self, until: int) -> None:
-        """An own reservation was applied."""
+        """Raises the limit after this leader's reservation was applied."""
         self.limit = max(self.limit, until)
 
     def take(self, count: int, clock_ms: int) -> int:
-        """The first of `count` consecutive values; 0 when the reservation does not reach that far."""
+        """Returns the first of `count` consecutive values, or 0 if they do not fit into the reservation."""
         first = max(self.given + 1, at_ms(clock_ms))
         if first + count - 1 > self.limit:
             first = self.given + 1
@@ -69,9 +68,11 @@ class Oracle:
         return first
 
     def reserve(self, ahead_ms: int, clock_ms: int, room: int = 0) -> int:
-        """The reservation to propose now, 0 for none: a new one when less than half of the old is left. Values that
-        are ahead of the clock already are only counted up, so they need little: else each new leader, who starts
-        behind what the one before had reserved, would drive them `ahead_ms` further away from it."""
+        """Returns a new reservation to propose if less than half of the old one is left, and otherwise 0.
+
+        Values that are already ahead of the clock get only a small margin. Each new leader starts above the previous
+        reservation, so a full margin would push them another `ahead_ms` away from the clock.
+        """
 
         def reach(part: int) -> int:
             return max(at_ms(clock_ms) + at_ms(ahead_ms) // part, self.given + at_ms(COUNTED_MS) // part) + room
@@ -83,7 +84,7 @@ class Oracle:
 
 
 class TimestampDesk:
-    """The asking side, one per node. `ask` gathers; `flush` yields the message of this turn; `repeat` the old ones."""
+    """Batches a node's requests for timestamps, and resends unanswered ones."""
 
     def __init__(self, node: int, boot: int) -> None:
         self._node = node
@@ -96,7 +97,7 @@ class TimestampDesk:
         self._gathered.append(then)
 
     def flush(self, tick: int) -> TimestampRequest | None:
-        """One message for all that asked since the last flush."""
+        """Returns one request for all calls of `ask` since the last flush."""
         if not self._gathered:
             return None
         self._number += 1
@@ -105,8 +106,8 @@ class TimestampDesk:
         return self._request(self._number)
 
     def repeat(self, tick: int, after_ticks: int) -> list[TimestampRequest]:
-        """The oldest message that was unanswered for that long, again, with the set it first carried. Who waits for
-        the others joins the next new message: a later drawing is always right, and one question in the network does."""
+        """Returns the oldest overdue request for resending, with its original callers. The callers of other overdue
+        requests join the next batch, because a later timestamp is always correct and one resend is enough."""
         due = [number for number, (sent, _) in self._waiting.items() if tick - sent >= after_ticks]
         for number in due[1:]:
             self._gathered.extend(self._waiting.pop(number)[1])
@@ -116,7 +117,7 @@ class TimestampDesk:
 
     def on_reply(self, message: TimestampReply) -> None:
         if message.boot != self._boot or message.number not in self._waiting:
-            return  # a repeat, or for an earlier life of this node
+            return  # the reply is a duplicate, or answers a request from before a restart
         _, waiting = self._waiting.pop(message.number)
         for offset, then in enumerate(waiting):
             then(message.first + offset)

@@ -1,14 +1,14 @@
-"""Read index: proving, in batches, that this replica still leads.
+"""Confirms in batches that this replica still leads (read index; Ongaro's dissertation, section 6.4).
 
-All tokens asked for between two drains wait for one *round*, which begins at that drain: a heartbeat with the round's
-number. When a majority has answered that round or a later one, this replica led when the round began, so everything
-that any replica had applied before is chosen here by then, or lies below the leader's own first entry: that is the
-*read index*. The leader itself may be the last to apply it, for its own disk may be the slowest. Who reads nothing of
-the log, as the oracle, asks for the *proof* alone and does not wait for that.
+All tokens requested between two drains share one *round*: a numbered heartbeat that the second drain sends. Once a
+majority has answered that round or a later one, this replica was the leader when the round began. So every entry that
+any replica had applied by then was known here as chosen, or precedes this leader's first entry. That bound is the *read
+index*. A read waits until the leader has applied it, because the leader's disk may be the slowest. A caller that reads
+no state, such as the oracle, asks only for the *proof* of leadership and skips that wait.
 
-*Invariants*: a token is confirmed only by a round that began after it was asked for, and a read with its index
-delivered; rounds are counted within one epoch and answers carry the epoch; a token is told once. *Left out*: leases.
-Ongaro's dissertation, section 6.4.
+*Invariants*: only a round that began after a token was requested confirms it, and a read also needs its index
+delivered. Rounds are numbered within an epoch, and answers carry the epoch. Each token is reported once.
+*Left out*: leases. See docs/architecture/3-replicated-logs.md.
 """
 
 from __future__ import annotations
@@ -17,13 +17,11 @@ from collections import deque
 
 
 class ReadRounds:
-    """The rounds of one leadership."""
-
     __slots__ = ("round", "_proofs", "_reads", "_running")
 
     def __init__(self) -> None:
         self.round = 0
-        self._reads: list[int] = []  # asked for since the last round began
+        self._reads: list[int] = []  # tokens requested since the last round began
         self._proofs: list[int] = []
         self._running: deque[tuple[int, int, list[int]]] = deque()  # (round, read index, tokens)
 
@@ -39,7 +37,7 @@ class ReadRounds:
         (self._reads if is_read else self._proofs).append(token)
 
     def begin(self, read_slot: int) -> None:
-        """One round for all that was asked; reads also wait until `read_slot` is delivered here."""
+        """Starts a round for all requested tokens. Reads also wait until `read_slot` is delivered here."""
         self.round += 1
         for slot, tokens in ((0, self._proofs), (read_slot, self._reads)):
             if tokens:
@@ -47,7 +45,7 @@ class ReadRounds:
         self._reads, self._proofs = [], []
 
     def is_ready(self, answered_round: int, delivered_slot: int) -> bool:
-        """Would `confirmed` return anything?"""
+        """Returns whether `confirmed` would return any token."""
         for number, slot, _ in self._running:
             if number > answered_round:
                 break
@@ -56,7 +54,7 @@ class ReadRounds:
         return False
 
     def confirmed(self, answered_round: int, delivered_slot: int) -> list[int]:
-        """The tokens of the rounds that a majority has answered; of reads, once their index is delivered."""
+        """Removes and returns the tokens of answered rounds. A read stays until its index is delivered."""
         tokens: list[int] = []
         early = []
         while self._running and self._running[0][0] <= answered_round:
@@ -69,6 +67,6 @@ class ReadRounds:
         return tokens
 
     def all_tokens(self) -> list[int]:
-        """Every token that still waits, oldest first: what fails when the leadership ends."""
+        """Returns all waiting tokens, oldest first. They fail when the leadership ends."""
         waiting = [token for _, _, tokens in self._running for token in tokens]
         return waiting + self._proofs + self._reads

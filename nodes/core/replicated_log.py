@@ -1,34 +1,30 @@
-"""The one interface of a replicated log; Raft (`raft/`) and Multi-Paxos (`paxos/`) stand behind it.
+"""Defines the interface of a replicated log, which Raft (`raft/`) and Multi-Paxos (`paxos/`) implement.
 
-A core is a pure state machine: it is told what happened (`receive`, `tick`, `on_durable`, `on_peer_lost`), is asked
-for something (`propose`, `confirm`), and `drain()` returns everything that should be done since the last drain. It
-reads no clock, opens nothing, logs nothing; randomness comes from the `rng` given at construction. It is built from
-its saved records: recovery is construction. `receive` of any well-formed message in any state is legal.
+A log is a pure state machine. It takes events (`receive`, `tick`, `on_durable`, `on_peer_lost`) and requests
+(`propose`, `confirm`), and `drain()` returns the resulting effects. It reads no clock, does no I/O, and takes all
+randomness from its `rng`. It recovers by being constructed from its saved records. It accepts any well-formed message
+in any state. Time passes in ticks of TICK_MS.
 
-What the log promises, whichever protocol (docs/architecture/3-replicated-logs.md):
+Both protocols guarantee the following (docs/architecture/3-replicated-logs.md):
 
-* `entries` come in slot order from 1, without gaps, on every replica the same; each only when it is chosen *and*
-  durable in this replica's own journal.
-* `propose(data, epoch)` is refused (`NotLeader`) unless this replica leads in exactly `epoch`. It promises nothing:
-  only the applied entry does.
-* No entry of an older epoch comes with its data after one of a newer: an entry that stands behind a newer epoch's is
-  delivered with `data == b""` (nothing). A leader's own first entry is `Entry(slot, epoch, b"")`; it comes behind all
-  that was recovered. Until it is delivered the leader must not be served from (`leads` may be true before that).
-* `confirm(token)`: the token comes back in `reads` as (token, True) after a quorum round *begun after the call*
-  proved that this replica was still the leader in its epoch, and behind every entry that any replica had been given
-  before the call; or as (token, False) as soon as that is not to be had. What is no read waits for the proof alone.
-* What the replica's store has applied is given at construction, and delivery begins behind it. `compact` lets go of
-  entries that the store holds durably; who is too far behind for what a leader still has is in its `laggards`, gets a
-  copy of the store, and is told by `install`.
-* A replica that has lost its store begins with an empty one. If the log still has everything, that is delivered again.
-  Else the replica `lacks_store`: it votes and acknowledges, for all that it promised is in its journal, but nothing is
-  delivered, and it neither stands for election nor leads until `install`.
-* Members change one voter at a time, by entries of the log (nodes/core/membership.py), which are delivered as any
-  others are. `change` is refused until an entry of the own epoch, and the last change, are chosen.
-* Records are durable before what promises them is sent: `sends` may leave at once, `promises` only when the records
-  of the same drain are durable; the own vote or acknowledgement counts only after `on_durable(mark)`.
-
-A tick is TICK_MS of time. Times in ticks are in `Timing`.
+- Every replica gets the same `entries` in slot order, from slot 1 and without gaps. An entry is delivered only when it
+  is chosen *and* durable in this replica's own journal.
+- `propose(data, epoch)` raises `NotLeader` unless this replica leads in exactly that epoch. A proposed entry guarantees
+  nothing until it is applied.
+- An entry that follows an entry of a newer epoch is delivered as a no-op (`data == b""`). A leader's first entry is a
+  no-op that follows all recovered entries. The leader must not serve before it is delivered, even if `leads` is true.
+- After `confirm(token)`, `reads` contains (token, True) once a quorum round that *began after the call* has confirmed
+  the leadership in this epoch. A read also waits for every entry that was delivered on any replica before the call.
+  `reads` contains (token, False) as soon as the confirmation becomes impossible.
+- Delivery starts after the slot that the store has applied. `compact` drops entries that the store holds durably. A
+  peer that needs dropped entries appears in the leader's `laggards`, gets a copy of the store, and calls `install`.
+- A replica that has lost its store starts with an empty one. If the log is complete, it is delivered again. Otherwise
+  the replica `lacks_store` until `install`. It still votes and acknowledges, because its promises are in the journal,
+  but it delivers nothing, does not stand for election and does not lead.
+- Members change one voter at a time, through entries that are delivered like all others (nodes/core/membership.py).
+  `change` is refused until the previous change and an entry of the leader's own epoch are chosen.
+- `sends` may be sent at once, but `promises` only when the records of the same drain are durable. A replica counts its
+  own vote or acknowledgement only after `on_durable(mark)`.
 """
 
 from __future__ import annotations
@@ -47,7 +43,7 @@ TICK_MS = 50
 
 
 class Point(NamedTuple):
-    """A place in a log: a chosen slot, and the newest epoch among the entries up to it. (0, 0): before the first."""
+    """Names a chosen slot and the newest epoch among the entries up to it. (0, 0) precedes the first entry."""
 
     slot: int
     epoch: int
@@ -58,25 +54,25 @@ START = Point(0, 0)
 
 @dataclass(slots=True, frozen=True)
 class Timing:
-    """In ticks. An election time-out is drawn uniformly from [election_min, election_max] each time it is armed."""
+    """All times are in ticks. Each election timeout is drawn uniformly from [election_min, election_max]."""
 
     heartbeat: int = 2
     election_min: int = 16
     election_max: int = 32
     retransmit: int = 6
-    max_batch_bytes: int = 1 << 20  # most entry bytes in one append/accept message; always at least one entry
-    max_inflight_bytes: int = 8 << 20  # most unacknowledged entry bytes per peer
+    max_batch_bytes: int = 1 << 20  # limits the entries of one Append or Accept, which always has room for one
+    max_inflight_bytes: int = 8 << 20  # limits the unacknowledged entries per peer
 
     def is_beat(self, tick: int) -> bool:
-        """Groups that a node began with beat in the same tick, so that what they have to say leaves in one message."""
+        """Groups that started together send their heartbeats in the same tick, so that they share one message."""
         return tick % self.heartbeat == 0
 
 
-NEAR_ENTRIES = 100  # who lacks no more than that can take a leadership over at once
+NEAR_ENTRIES = 100  # a peer that lags by at most this many entries can take over the leadership at once
 
 
 class NotLeader(Exception):
-    """The replica does not lead in the epoch named; `leader` is its best guess (node number) or None."""
+    """The replica does not lead in the given epoch. `leader` is the number of the presumed leader, or None."""
 
     def __init__(self, leader: int | None) -> None:
         super().__init__(f"not the leader; perhaps n{leader}" if leader else "not the leader; none is known")
@@ -84,74 +80,73 @@ class NotLeader(Exception):
 
 
 class LogEffects(msgspec.Struct):
-    """What `drain` returns. `mark` is 0 when there are no records, else a number that rises with each such drain."""
+    """`drain` returns these effects. `mark` rises with each drain that has records, and is 0 for the others."""
 
-    records: list[Any] = []  # Structs of the core's Record union, to be journalled in order
+    records: list[Any] = []  # members of the protocol's Record union, to be journalled in order
     mark: int = 0
-    sends: list[tuple[int, Any]] = []  # (node, message): promise nothing, leave now
-    promises: list[tuple[int, Any]] = []  # leave when the records of this drain are durable
+    sends: list[tuple[int, Any]] = []  # (node, message) pairs that may be sent at once
+    promises: list[tuple[int, Any]] = []  # may be sent only when the records of this drain are durable
     entries: list[Entry] = []  # to be applied, in order
     reads: list[tuple[int, bool]] = []  # (token, confirmed)
 
 
 class ReplicatedLog(ABC):
-    """One replica of one log, built as a `NewReplica` says."""
+    """Represents one replica of a log. `NewReplica` describes its constructor."""
 
-    # -- what happened
+    # -- events
     @abstractmethod
     def tick(self, clock_ms: int) -> None:
-        """One tick has passed. `clock_ms` is this node's wall clock, only ever reported, never decided by."""
+        """Advances time by one tick. `clock_ms` is this node's wall clock, which is reported but decides nothing."""
 
     @abstractmethod
     def receive(self, sender: int, message: Any) -> None: ...
 
     @abstractmethod
     def on_durable(self, mark: int) -> None:
-        """All records up to this mark are durable."""
+        """Reports that all records up to this mark are durable."""
 
     @abstractmethod
     def on_peer_lost(self, peer: int) -> None:
-        """The connection to `peer` broke: a hint that shortens the wait for an election, never more."""
+        """Reports a broken connection. This is only a hint, which may shorten the election timeout."""
 
-    # -- what is asked
+    # -- requests
     @abstractmethod
     def propose(self, data: bytes, epoch: int) -> int:
-        """Append; returns the slot it was given. NotLeader unless this replica leads in `epoch`. data != b""."""
+        """Appends nonempty `data` and returns its slot. Raises NotLeader unless this replica leads in `epoch`."""
 
     @abstractmethod
     def confirm(self, token: int, is_read: bool = True) -> None:
-        """Ask for a read index, or for the proof of leadership alone; all that are asked between two drains share one
-        quorum round."""
+        """Requests a read index, or only a proof of leadership. All requests between two drains share one round."""
 
     @abstractmethod
     def change(self, members: Members, epoch: int) -> int:
-        """Propose other members; the slot. NotLeader as above; ChangeRefused, with nothing appended, for what is no
-        safe step, or too early."""
+        """Proposes new members and returns the slot. Raises NotLeader or ChangeRefused without appending anything."""
 
     @abstractmethod
     def transfer(self, to: int | None = None) -> None:
-        """Hand the leadership to `to` (or the most caught-up peer); nothing happens if this replica does not lead."""
+        """Hands the leadership to `to`, or to the most up-to-date peer. Does nothing unless this replica leads."""
 
     @abstractmethod
     def decline(self, sender: int) -> None:
-        """The leader `sender` asks this replica to take its place (a message that `receive` was not given), in vain: so
-        it need not wait for that."""
+        """Refuses a handover, so that the leader `sender` need not wait. It replaces `receive` for that message."""
 
     @abstractmethod
     def compact(self, slot: int) -> None:
-        """Let go of the entries up to `slot`: they are delivered, and the store holds them durably."""
+        """Drops the entries up to `slot`, which must be delivered and durable in the store."""
 
     @abstractmethod
     def install(self, applied: Point, epoch: int, known: Configuration | None = None) -> None:
-        """The store was replaced, durably, by that of the leader of `epoch`; `known` as above. Delivery goes on behind
-        `applied`, which lies above what was delivered, and not below what the log has let go of. What is held above it
-        and fits on it stays. Not while this replica leads."""
+        """Reports that a copy from the leader of `epoch`, with the members `known`, has durably replaced the store.
+
+        Delivery continues after `applied`, which must be above the delivered slot and not below the compacted one.
+        Later entries stay if they are consistent with it. This replica must not be the leader.
+        """
 
     @abstractmethod
     def drain(self) -> LogEffects:
-        """All of it; nothing is left to drain then."""
+        """Returns and clears all accumulated effects."""
 
-    # -- what is seen
+    # -- queries
     @property
     @abstractmethod
     def leads(self) -> bool: ...
@@ -159,91 +154,91 @@ class ReplicatedLog(ABC):
     @property
     @abstractmethod
     def configuration(self) -> Configuration:
-        """The members that count here: the newest that this protocol lets count."""
+        """Returns the newest members that are in effect here under the protocol's rules."""
 
     @property
     @abstractmethod
     def is_settled(self) -> bool:
-        """Does this leader know that a majority of these members will never again count by those of before? Who was
-        removed is needed no more then. False for who does not lead."""
+        """Returns whether this replica leads and knows that a majority will never again use the previous members.
+        Removed nodes are no longer needed then."""
 
     @property
     @abstractmethod
     def handed_over(self) -> bool:
-        """Was the leadership of this replica, or the last one that it stood for, handed over by another leader?"""
+        """Returns whether this replica's leadership, or its last candidacy, began with a handover."""
 
     @abstractmethod
     def is_heard(self, peer: int) -> bool:
-        """Has this leader heard of `peer` within the least election time-out? False if this replica does not lead."""
+        """Returns whether this replica leads and has heard from `peer` within the minimum election timeout."""
 
     @abstractmethod
     def is_near(self, peer: int) -> bool:
-        """Is it heard, and known to hold the log but for NEAR_ENTRIES? A new leader does not know that yet."""
+        """Returns whether `peer` is heard and lags by at most NEAR_ENTRIES. A new leader does not know that yet."""
 
     @property
     @abstractmethod
     def epoch(self) -> int:
-        """The Raft term or Paxos ballot (as one integer) this replica is in; rises, never falls, also over restarts."""
+        """Returns the current Raft term or Paxos ballot. It never decreases, even across restarts."""
 
     @property
     @abstractmethod
     def leader(self) -> int | None:
-        """Best knowledge of who leads."""
+        """Returns the presumed leader."""
 
     @property
     @abstractmethod
     def chosen_slot(self) -> int:
-        """The last slot known here to be chosen, with all before it."""
+        """Returns the slot up to which this replica knows all entries to be chosen."""
 
     @property
     @abstractmethod
     def last_slot(self) -> int:
-        """The last slot this replica has an entry at."""
+        """Returns the slot of this replica's last entry."""
 
     @property
     @abstractmethod
     def highest_slot(self) -> int:
-        """No record that this replica ever wrote names a higher one, of entries that were cut since neither."""
+        """Returns an upper bound for the slots in all records of this replica, including truncated entries."""
 
     @abstractmethod
     def held_bytes(self) -> int:
-        """The data of all entries that are held. Looks at each."""
+        """Returns the size of the data in all retained entries. Takes linear time."""
 
     @property
     @abstractmethod
     def lacks_store(self) -> bool:
-        """Has the log let go of entries that the store does not hold?"""
+        """Returns whether the log has dropped entries that the store does not contain."""
 
     @property
     @abstractmethod
     def first_slot(self) -> int:
-        """The first slot whose entry is still held, or would be."""
+        """Returns the first slot that has not been compacted. It may still be empty."""
 
     @abstractmethod
     def laggards(self) -> list[int]:
-        """Peers that need what this leader has let go of. [] for who does not lead."""
+        """Returns the peers that need entries that this leader has dropped, or [] if this replica does not lead."""
 
     @abstractmethod
     def state_records(self, entries: bool) -> list[Any]:
-        """What must be in the journal when all its older records are gone: everything but the entries, or with them.
-        To be journalled behind the records of all drains before; nothing may be left to drain."""
+        """Returns records that replace all older ones in the journal, with or without the entries. The log must be
+        fully drained, and these records must be journalled after those of all earlier drains."""
 
     @property
     @abstractmethod
     def majority_clock_ms(self) -> int:
-        """The largest wall time that a majority of the members, this one included, is known to have reached."""
+        """Returns the latest wall time that a majority of the members, counting this one, is known to have reached."""
 
     @abstractmethod
     def progress(self) -> dict[int, int]:
-        """For a leader: member -> last slot known to be durable there. {} otherwise. For the status page."""
+        """Maps each member to its last slot known to be durable, for the status page. Only a leader has any."""
 
     @abstractmethod
     def needs_drain(self) -> bool:
-        """Is there anything that `drain` would return?"""
+        """Returns whether `drain` would return any effect."""
 
 
 class NewReplica(Protocol):
-    """What builds a replica: the class of one protocol."""
+    """Describes the constructor that both protocols share."""
 
     def __call__(
         self,
@@ -255,10 +250,9 @@ class NewReplica(Protocol):
         eager: bool,
         applied: Point = START,
     ) -> ReplicatedLog:
-        """From the journal's records of this group, oldest first ([] for a new one), and from what the store has
-        applied, durably: it is made so before. `me` is a node number. `known`: the members as the store has them, or as
-        the group was founded; who `lacks_store` needs no more.
+        """Builds the replica of node `me` from the group's journal records, oldest first ([] for a new group).
 
-        `eager`: this is the preferred leader: its first election time-out is 1 to 3 ticks (pre-vote still applies).
-        Corrupt if the records cannot be what one replica wrote.
+        `applied` must already be durable in the store. `known` holds the members in the store, or else the founding
+        members, which also suffice for a replica that `lacks_store`. `eager` marks the preferred leader, whose first
+        election timeout is 1 to 3 ticks (pre-vote still applies). Raises Corrupt if the records are inconsistent.
         """

@@ -1,7 +1,7 @@
-"""What an operator may order of the cluster's nodes, and what the members of `s0` say when it is carried out.
+"""Turns an operator's order to add, remove or replace a node into new members of `s0`.
 
-*Invariants*: an order that is carried out already changes nothing; one that cannot be is refused with words, and has
-changed nothing. The numbers of nodes that are gone stay known for ever.
+*Invariants*: repeating an order changes nothing. An impossible order is refused with a reason and changes nothing. The
+numbers of removed nodes are remembered forever.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ ACTIONS = (ADD, REMOVE, REPLACE)
 
 
 class Order(msgspec.Struct, array_like=True, frozen=True):
-    """`facts`: of a node to be added. `successor`: of one to be replaced. `fewer`: of one to be removed, also when not
-    enough nodes are left for all replicas."""
+    """ADD uses `facts`, and REPLACE uses `successor`. `fewer` allows leaving fewer nodes than a group has replicas."""
 
     action: str
     node: int
@@ -30,13 +29,14 @@ class Order(msgspec.Struct, array_like=True, frozen=True):
     facts: NodeFacts | None = None
 
 
-def carried_out(members: Members, order: Order, nodes: Iterable[int], replicas: int) -> Members | None:
-    """The members of `s0` that say so; None if they do. BadRequest, NotFound. `nodes`: all that are in the cluster."""
+def apply_order(members: Members, order: Order, nodes: Iterable[int], replicas: int) -> Members | None:
+    """Returns the members of `s0` after the order, or None if they already reflect it. `nodes` lists all nodes of the
+    cluster. Raises BadRequest or NotFound."""
     known = set(nodes)
     if order.action == ADD:
         return _added(members, order, known)
     if order.action not in ACTIONS:
-        raise BadRequest(f"{order.action!r} is no order: one of {', '.join(ACTIONS)} is")
+        raise BadRequest(f"{order.action!r} is not a valid action: use one of {', '.join(ACTIONS)}")
     return _leaving(members, order, known, replicas)
 
 
@@ -45,14 +45,14 @@ def _added(members: Members, order: Order, known: set[int]) -> Members | None:
     if not 1 <= order.node <= MAX_NODE:
         raise BadRequest(f"a node has a number from 1 to {MAX_NODE}, not {order.node}")
     if order.node in roster.gone:
-        raise BadRequest(f"{name} was removed; a number is given once: start the node under another one")
+        raise BadRequest(f"{name} was removed, and a number is given once: start the node with a new one")
     joined = facts_of(roster, order.node)
     if joined is not None and facts in (None, joined):
         return None
     if order.node in known:
         raise BadRequest(f"there is a node {name}; give the new one a number of its own, and replace {name} by it")
     if facts is None:
-        words = f"{name} does not ask to be let in: start it, with this cluster's founders as [nodes] in its"
+        words = f"{name} has not asked to join: start it, with this cluster's founders as [nodes] in its"
         raise NotFound(f"{words} configuration, and wait until it reaches one of them")
     return replace(with_learner(members, order.node), roster=replace(roster, joined=(*roster.joined, facts)))
 
@@ -67,7 +67,7 @@ def _leaving(members: Members, order: Order, known: set[int], replicas: int) -> 
     staying = known - set(roster.leaving) - {node}
     if order.action == REPLACE and successor not in staying:
         raise NotFound(f"{node_name(successor)} cannot take the place of {node_name(node)}: add it first")
-    has_replicas = order.action == REMOVE or successor in members.voters  # so it cannot take another one
+    has_replicas = order.action == REMOVE or successor in members.voters  # a voter cannot take a second replica
     if has_replicas and (not staying or (len(staying) < replicas and not order.fewer)):
         words = f"without {node_name(node)} there are {len(staying)} nodes for {replicas} replicas of each group"
         raise BadRequest(f"{words}: add a node and replace {node_name(node)} by it, or ask for fewer replicas")

@@ -1,19 +1,17 @@
-"""How a copy of a store gets to a replica that is too far behind for the log: chunks, and how far they have come.
+"""Sends a copy of a store, in chunks, to a replica that is too far behind for the log (the Raft paper, section 7).
 
     leader                                              laggard
-      │ Chunk(number, slot, size, offset, data) ...        writes what comes in order
+      │ Chunk(number, slot, size, offset, data) ...        writes the chunks in order
       │ <───────────────────────── ChunkTaken(number, offset)
       │                                     the last one is answered when the store is installed
 
-Messages may be lost, repeated, reordered and late: `number` names the transfer, offsets the place in it. A laggard that
-has meanwhile come further than the copy, or leads, says that it has taken all of it; one that has not begun it, for it
-died since or another transfer took its place, says so, and the copy goes on from where it says that it is. A
-transfer older than the one under way is not heard.
+Messages may be lost, duplicated, reordered or delayed, so each carries the transfer's `number` and an offset. A laggard
+that has overtaken the copy, or now leads, acknowledges the whole copy. One that has restarted or switched to another
+transfer answers NOT_BEGUN, and the leader resumes at the reported offset. Chunks of an older transfer are ignored.
 
-A replica that has lost its store, but not its log, asks for a copy (`AskStore`) until it has one.
-
-*Invariants*: nothing is written out of order; a chunk of another transfer never joins this one.
-*Left out*: files, threads, and who is behind (nodes/replicas/transfer.py). The Raft paper, section 7.
+*Invariants*: chunks are written in order, and chunks of different transfers are never mixed.
+*Left out*: files, threads and finding laggards (nodes/replicas/transfer.py). See
+docs/architecture/3-replicated-logs.md.
 """
 
 from __future__ import annotations
@@ -22,14 +20,14 @@ from collections.abc import Iterator
 
 import msgspec
 
-NOT_BEGUN = -1  # as an offset
-WINDOW = 4  # chunks under way
+NOT_BEGUN = -1  # a special value of ChunkTaken.offset
+WINDOW = 4  # the maximum number of unacknowledged chunks
 REPEAT_TICKS = 10
 ASK_TICKS = 10
 
 
 class Chunk(msgspec.Struct, array_like=True, tag=90):
-    """Bytes of a store that has applied at least `slot`, copied by the leader of `epoch`; `size` is that of all."""
+    """Carries part of a store of `size` bytes that has applied at least `slot`. The leader of `epoch` copied it."""
 
     number: int
     epoch: int
@@ -40,15 +38,15 @@ class Chunk(msgspec.Struct, array_like=True, tag=90):
 
 
 class ChunkTaken(msgspec.Struct, array_like=True, tag=91):
-    """Everything before `offset` has come; with the size of the copy: it is installed, or not needed. NOT_BEGUN: this
-    replica has nothing of that transfer, and was sent what is not its beginning."""
+    """Acknowledges all bytes before `offset`. The full size means that the copy is installed or not needed. NOT_BEGUN
+    means that the replica got a later chunk of a transfer whose first chunk it does not have."""
 
     number: int
     offset: int
 
 
 class AskStore(msgspec.Struct, array_like=True, tag=92):
-    """To the leader: this replica has lost its store, and its log goes on behind `slot`. It says so every ASK_TICKS."""
+    """A replica that has lost its store asks the leader for a copy every ASK_TICKS. Its log starts after `slot`."""
 
     slot: int
 
@@ -57,14 +55,14 @@ Message = Chunk | ChunkTaken | AskStore
 
 
 class Sending:
-    """The leader's side: which offsets leave when."""
+    """Decides when the leader sends which chunk."""
 
     def __init__(self, number: int, size: int, chunk_bytes: int) -> None:
         self.number = number
         self.size = size
         self.chunk_bytes = chunk_bytes
         self.taken = 0
-        self._heard = 0  # what the laggard said last: less than before, if it has begun anew
+        self._heard = 0  # the offset that the laggard reported last, which decreases if it starts over
         self._sent = 0
         self._quiet_ticks = 0
 
@@ -73,7 +71,7 @@ class Sending:
         return self.taken >= self.size
 
     def due(self) -> Iterator[int]:
-        """The offsets of the chunks to be sent now."""
+        """Yields the offsets of the chunks to send now."""
         while self._sent < min(self.size, self.taken + WINDOW * self.chunk_bytes):
             yield self._sent
             self._sent += self.chunk_bytes
@@ -88,7 +86,7 @@ class Sending:
             self._quiet_ticks = 0
 
     def tick(self) -> None:
-        """What was sent and is not taken after a while is sent again, from where the laggard is by its last word."""
+        """Rewinds to the laggard's last reported offset after REPEAT_TICKS without progress."""
         self._quiet_ticks += 1
         if self._quiet_ticks >= REPEAT_TICKS:
             self._quiet_ticks = 0
@@ -96,7 +94,7 @@ class Sending:
 
 
 class Receiving:
-    """The laggard's side: what of one transfer has come."""
+    """Tracks how much of one transfer the laggard has received."""
 
     def __init__(self, sender: int, first: Chunk) -> None:
         self.sender = sender
@@ -110,11 +108,11 @@ class Receiving:
         return (self.sender, self.number) == (sender, message.number)
 
     def is_newer_than(self, message: Chunk) -> bool:
-        """Is that chunk of a transfer before this one? An epoch has one leader, whose numbers rise."""
+        """Returns whether the chunk belongs to an earlier transfer. An epoch has one leader, whose numbers rise."""
         return (message.epoch, message.number) < (self.epoch, self.number)
 
     def takes(self, message: Chunk) -> bool:
-        """Is it the next piece? Then it is to be written at its offset."""
+        """Accepts the chunk if it is the next one. The caller must then write it at its offset."""
         if message.offset != self.have or not message.data or self.is_complete:
             return False
         self.have += len(message.data)

@@ -1,7 +1,6 @@
-"""Work on a shard's store that may take long. A helper process does it, never the node's event loop (nodes/helpers).
+"""Defines work on a shard's store that may take too long for the event loop, so a helper runs it (nodes/helpers).
 
-Each kind says what it takes and how it is done by an `Evaluator`: a view of the store's file in the helper process, or
-the engine itself where the simulator plays the helper.
+Each kind runs on an `Evaluator`: a view of the store's file in a helper process, or the engine itself in the simulator.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ from nodes.sql.prepare import prepare
 from nodes.sql.schema import Fragment, Image, ShardRows, TableDef
 
 Then = Callable[[Any, StoreError | None], None]
-"""Is told the answer, or an error."""
+"""This callback receives the answer or an error."""
 
 
 class DamageMet(Unavailable):
-    """What a helper process read of the store is damaged; the replica hears of it by this."""
+    """Reports to the replica that a helper process found its store damaged."""
 
     def __init__(self, damage: str) -> None:
-        super().__init__(f"the replica that was asked stops, for {damage}; nothing happened")
+        super().__init__(f"the replica is stopping because {damage}; nothing happened")
         self.damage = damage
 
 
@@ -37,7 +36,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Work(Protocol):
-    """`answer` is the type of what `run` gives; StoreError if there is none."""
+    """`run` returns a value of the type `answer`, or raises StoreError."""
 
     answer: ClassVar[Any]
 
@@ -45,8 +44,8 @@ class Work(Protocol):
 
 
 class ReadRows(msgspec.Struct, array_like=True, tag="read"):
-    """A snapshot read of all fragments at `ts`. The rows are given encoded, as a list[ShardRows]: nodes pass them on as
-    they are, however many they are, until they are merged."""
+    """Reads all fragments at the snapshot `ts`. The answer is an encoded list[ShardRows], so that nodes can forward any
+    number of rows without decoding them before the merge."""
 
     answer: ClassVar[Any] = msgspec.Raw
 
@@ -54,7 +53,7 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
     ts: int
 
     def run(self, evaluator: Evaluator, budget_ms: float = 0) -> msgspec.Raw:
-        """StoreError, TakesLong as of `Evaluator.read`, and for rows over the bound of all fragments together."""
+        """Raises like `Evaluator.read`, and raises StoreError if the rows of all fragments together are too large."""
         rows: list[ShardRows] = []
         size = 0
         for fragment in self.fragments:
@@ -66,7 +65,7 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
 
 
 class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
-    """What the fragments give and change, under locks that are held until the answer comes."""
+    """Computes the rows and row images of the fragments. The caller holds their locks until the answer arrives."""
 
     answer: ClassVar[Any] = Evaluation
 
@@ -78,8 +77,8 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
-    """Plan a request's statements and bind their parameters, with the catalog that the store of `s0` holds. `past`:
-    with the tables that were there at that timestamp."""
+    """Plans a request's statements and binds their parameters, using the catalog in the store of `s0`. A nonzero `past`
+    selects the tables that existed at that timestamp."""
 
     answer: ClassVar[Any] = Prepared
 
@@ -97,11 +96,11 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
         return prepare(self.statements, plans, catalog, self.shards, self.now_us)
 
 
-_plans: dict[Path, PlanCache] = {}  # of this process, by the file of the catalog
+_plans: dict[Path, PlanCache] = {}  # this process has one cache for each catalog file
 
 
 class _Tables:
-    """The `Catalog` that a store of `s0` holds now."""
+    """Presents the current tables in a store of `s0` as a `Catalog`."""
 
     def __init__(self, evaluator: Evaluator) -> None:
         self.version = evaluator.catalog_version

@@ -1,1 +1,1 @@
-"""Processes beside a node that do what may take long, so that its event loop never waits for a user's statement."""
+"""Helper processes run slow work for a node, so that its event loop never waits for a user's statement."""

@@ -1,11 +1,10 @@
-"""The nursery forks helper processes for a node: a child of the node, made before that has threads or open files.
+"""The nursery is a fork server for helper processes. The node starts it before it has threads or open files.
 
-A fork shares the memory of what the node has imported, so a helper takes 3 ms to start and a few MB. That lets a node
-stop a helper at any moment with SIGKILL, whatever SQL it is in, and have another one at once. (A process that is
-started anew takes 300 ms of CPU time and 40 MB.)
+A fork shares the node's imported modules, so a helper starts in 3 ms and needs a few MB. (A fresh process needs 300 ms
+of CPU time and 40 MB.) So the node can kill a helper in the middle of any statement, and get a new one at once.
 
-The node sends a socket, the nursery forks a child that serves it. When the node's end of the nursery's socket closes,
-the nursery kills its process group: so no helper outlives the node, however that ends.
+The node sends a socket, and the nursery forks a child that serves it. When the node's connection to the nursery closes,
+the nursery kills its own process group, so no helper outlives the node. See decision 011.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from contextlib import suppress
 
 from nodes.helpers.process import serve
 
-NICENESS = 16  # of 19, for the node has 3 already: heartbeats and short requests go first
+NICENESS = 16  # adds up to 19 with the node's own 3, so heartbeats and short requests go first
 
 
 class Nursery:
-    """To be made by a process with one thread."""
+    """It must be created while the process has only one thread."""
 
     def __init__(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        gc.freeze()  # a collection would write to every page that is shared
+        gc.freeze()  # a collection would write to every shared page
         if os.fork() == 0:
             ours.close()
             _run(theirs)
@@ -35,8 +34,8 @@ class Nursery:
         gc.unfreeze()
         self._socket = ours
 
-    def bear(self) -> socket.socket:
-        """The node's end of a socket to a new helper, which says Ready first. OSError when there is no nursery."""
+    def fork_helper(self) -> socket.socket:
+        """Returns a socket to a new helper, whose first message is Ready. Raises OSError if the nursery is gone."""
         ours, theirs = socket.socketpair()
         with theirs:
             socket.send_fds(self._socket, [b"fork"], [theirs.fileno()])
@@ -47,15 +46,15 @@ class Nursery:
 
 
 def _run(channel: socket.socket) -> None:
-    """In the nursery's process; never returns."""
+    """Runs the nursery process, and never returns."""
     os.setpgrp()
     name_process("txstore-nursery")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a helper's exit status
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # meant for the node, which ends this process by ending
+        signal.signal(number, signal.SIG_IGN)  # these are meant for the node, whose exit ends this process
     while True:
-        said, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
-        if not said:
+        request, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
+        if not request:
             os.killpg(0, signal.SIGKILL)
         if os.fork() == 0:
             channel.close()
@@ -65,7 +64,7 @@ def _run(channel: socket.socket) -> None:
             try:
                 serve(socket.socket(fileno=descriptors[0]))
             except OSError:
-                os._exit(0)  # the node needs it no more
+                os._exit(0)  # the node has closed the socket
             except BaseException:
                 traceback.print_exc()
             os._exit(1)
@@ -73,6 +72,6 @@ def _run(channel: socket.socket) -> None:
 
 
 def name_process(name: str) -> None:
-    """For `top` and `ps -o comm`: the command line is the node's."""
+    """Sets the name that `top` and `ps -o comm` show. The command line stays the node's."""
     with suppress(OSError), open("/proc/self/comm", "w") as file:
         file.write(name)

@@ -1,10 +1,10 @@
-"""The node's side of its helper processes: who waits for one, who has one, and when one is stopped.
+"""Schedules a node's tasks on its helper processes (decision 011).
 
-Users take turns: whoever has the fewest helpers at work gets the next one, and of several users the one who has waited
-longest. A task that is given up, or whose time is over, ends with its process, so nothing runs on for nobody.
+The user with the fewest busy helpers gets the next one. On a tie, the user who has waited longest wins. When a task is
+cancelled or times out, its process is killed, so no abandoned work keeps running.
 
-*Invariants*: `then` is called once, later than `ask` returns, or never after the task was given up. No user has more
-than OF_ONE_USER helpers, so one caller cannot take all of them.
+*Invariants*: `then` is called exactly once, after `ask` has returned, unless the task is cancelled first. A user has at
+most OF_ONE_USER helpers, so one caller cannot take all of them.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from nodes.helpers.nursery import Nursery
 from nodes.helpers.tasks import Answer, Ready, Task, replies, task_frame
 from nodes.wire.frames import MAX_NODE_BYTES, FrameError, Splitter
 
-MOST = 8  # helper processes of a node; they share what the node and short requests leave of the processors
+MOST = 8  # helper processes per node; they share the CPU time that the node itself leaves
 OF_ONE_USER = 2
-MOST_WAITING = 64  # tasks of one user; 0, a program that holds the cluster secret, may have more
-AGAIN_S = 0.1  # after a start that failed
-IDLE_S = 30.0  # one helper stays, the others end when nothing was asked of them for so long
+MOST_WAITING = 64  # queued tasks per user; user 0, a program with the cluster secret, has no limit
+AGAIN_S = 0.1  # the pause after a helper failed to start
+IDLE_S = 30.0  # helpers that are idle for this long exit, except the last one
 
 log = logging.getLogger("txstore.node")
 
 
 class Asked:
-    """A task on its way. `answer` is the type of what comes back."""
+    """Tracks a queued or running task. `answer` is the type of its result."""
 
     __slots__ = ("answer", "helper", "is_over", "task", "then", "timer", "user")
 
@@ -56,15 +56,14 @@ class Asked:
             then(found, error)
 
     def give_up(self) -> None:
-        """The task lets go of whoever asked: they may hold it for longer, and a circle would keep both in memory."""
-        self.is_over, self.then = True, _tell_nobody
+        """Ends the task and drops its callback. The caller may keep the task, which would form a reference cycle."""
+        self.is_over, self.then = True, _ignore_answer
         if self.timer is not None:
             self.timer.cancel()
 
 
 class Helper(asyncio.Protocol):
-    """One process. `asked` is the task that it works on. It gets none before it has told its process id: so whatever
-    it works on can be stopped."""
+    """Represents one process. It gets a task (`asked`) only after it has reported its pid, so it can be killed."""
 
     def __init__(self, pool: Helpers) -> None:
         self.asked: Asked | None = None
@@ -79,14 +78,14 @@ class Helper(asyncio.Protocol):
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        """What a helper says wrongly ends the helper, and not the node."""
+        """Handles the helper's replies. A malformed reply stops the helper, not the node."""
         try:
-            told = [replies.decode(body) for body in self._splitter.feed(data)]
+            received = [replies.decode(body) for body in self._splitter.feed(data)]
         except FrameError as error:
-            log.error("a helper process is stopped, for its answer cannot be read: %s", error)
+            log.error("a helper process is stopped because its answer cannot be read: %s", error)
             self.stop()
             return
-        for reply in told:
+        for reply in received:
             if isinstance(reply, Ready):
                 self._pid = reply.pid
                 self._pool.on_ready(self)
@@ -98,39 +97,39 @@ class Helper(asyncio.Protocol):
 
     def work(self, asked: Asked) -> None:
         self.asked, asked.helper = asked, self
-        assert self._transport is not None, "a helper that works was connected"
+        assert self._transport is not None, "a helper must be connected before it gets a task"
         self._transport.write(task_frame(asked.task))
 
     def stop(self) -> None:
-        """The process ends at once, whatever it does; one that is not ready yet, when it finds its socket closed."""
+        """Kills the process. A helper that is not ready yet exits when it finds its socket closed."""
         self._is_stopped = True
         if self._pid:
             with suppress(ProcessLookupError):
                 os.kill(self._pid, signal.SIGKILL)
-        assert self._transport is not None, "a helper that is stopped was connected"
+        assert self._transport is not None, "a helper must be connected before it is stopped"
         self._transport.abort()
 
 
 class Helpers:
-    """All of a node. `nursery` makes them when they are needed."""
+    """Manages all helpers of a node, and has `nursery` fork them on demand."""
 
     def __init__(self, nursery: Nursery, loop: asyncio.AbstractEventLoop) -> None:
         self._nursery = nursery
         self._loop = loop
         self._helpers: set[Helper] = set()
         self._idle: list[Helper] = []
-        self._waiting: OrderedDict[int, deque[Asked]] = OrderedDict()  # by user, who waits longest first
-        self._working: dict[int, int] = {}  # user -> helpers at work
-        self._beginning = 0  # processes that were asked for and are not ready
+        self._waiting: OrderedDict[int, deque[Asked]] = OrderedDict()  # by user, longest wait first
+        self._working: dict[int, int] = {}  # the number of busy helpers of each user
+        self._beginning = 0  # processes that are starting
 
     def ask(
         self, task: Task, answer: Any, user: int, seconds: float, then: Callable[[Any, StoreError | None], None]
     ) -> Callable[[], None]:
-        """`then(answer, None)` or `then(None, error)`. What is returned gives the task up."""
+        """Queues a task that ends with `then(answer, None)` or `then(None, error)`. Returns a cancel function."""
         asked = Asked(task, answer, user, then)
         waiting = self._waiting.setdefault(user, deque())
         if user and len(waiting) >= MOST_WAITING:
-            words = f"{MOST_WAITING} long statements of this user wait already, as many as may; nothing happened"
+            words = f"this user already has the maximum of {MOST_WAITING} long statements waiting; nothing happened"
             self._loop.call_soon(asked.end, None, TooManyRequests(words))
             return asked.give_up
         waiting.append(asked)
@@ -145,10 +144,10 @@ class Helpers:
         return sum(not asked.is_over for queue in self._waiting.values() for asked in queue)
 
     def close(self) -> None:
-        """The nursery ends then, and all helpers with it."""
+        """Ends the nursery, which kills all helpers."""
         self._nursery.close()
 
-    # -- who is next
+    # -- scheduling
 
     def _hand_out(self) -> None:
         while (asked := self._next()) is not None:
@@ -166,7 +165,7 @@ class Helpers:
             self._idle.pop().work(asked)
 
     def _next(self) -> Asked | None:
-        """The oldest task of the user whose turn it is."""
+        """Returns the oldest task of the user whose turn it is."""
         found: Asked | None = None
         least = OF_ONE_USER
         for user, queue in list(self._waiting.items()):
@@ -179,36 +178,36 @@ class Helpers:
         return found
 
     def _count_wanted(self) -> int:
-        """So many tasks could begin now."""
+        """Returns how many tasks could start now."""
         free = [min(len(queue), OF_ONE_USER - self._working.get(user, 0)) for user, queue in self._waiting.items()]
         return sum(free)
 
     async def _connect(self) -> None:
         try:
-            channel = self._nursery.bear()
+            channel = self._nursery.fork_helper()
             channel.setblocking(False)
             await self._loop.create_connection(lambda: Helper(self), sock=channel)
         except OSError as error:
             self._on_failed_start(error)
 
     def _on_failed_start(self, why: Exception | str) -> None:
-        """Whoever waits for a helper waits on, and gets the next one that begins."""
+        """Schedules another try. The waiting tasks stay queued."""
         self._beginning -= 1
         log.error("no helper process could be started: %s", why)
         self._loop.call_later(AGAIN_S, self._hand_out)
 
-    # -- what helpers say
+    # -- events from helpers
 
     def on_ready(self, helper: Helper) -> None:
         self._beginning -= 1
         self._helpers.add(helper)
-        self._rest(helper)
+        self._make_idle(helper)
 
     def on_answer(self, helper: Helper, answer: Answer) -> None:
         asked = helper.asked
-        assert asked is not None, "who answers was asked"
-        self._leave(helper)
-        self._rest(helper)
+        assert asked is not None, "a helper answered without having a task"
+        self._detach_task(helper)
+        self._make_idle(helper)
         if answer.error is not None:
             asked.end(None, StoreError.of(answer.error))
         elif answer.damage:
@@ -219,7 +218,7 @@ class Helpers:
             asked.end(msgspec.msgpack.decode(answer.found, type=asked.answer), None)
 
     def on_lost(self, helper: Helper) -> None:
-        """It ended: it was stopped, or the machine had no memory for it."""
+        """Handles the exit of a helper that was stopped or ran out of memory."""
         if helper not in self._helpers:
             self._on_failed_start("it ended before it was ready")
             return
@@ -227,26 +226,26 @@ class Helpers:
         if helper in self._idle:
             self._idle.remove(helper)
         if (asked := helper.asked) is not None:
-            self._leave(helper)
+            self._detach_task(helper)
             words = "the process that ran this statement has ended, perhaps for lack of memory; nothing happened"
             asked.end(None, Unavailable(words))
         self._hand_out()
 
-    def _leave(self, helper: Helper) -> None:
+    def _detach_task(self, helper: Helper) -> None:
         asked, helper.asked = helper.asked, None
-        assert asked is not None, "it had a task"
+        assert asked is not None, "the helper has no task"
         self._working[asked.user] -= 1
         if not self._working[asked.user]:
             del self._working[asked.user]
 
-    def _rest(self, helper: Helper) -> None:
+    def _make_idle(self, helper: Helper) -> None:
         helper.idle_since = self._loop.time()
         self._idle.append(helper)
         self._hand_out()
         self._loop.call_later(IDLE_S, self._dismiss, helper)
 
     def _dismiss(self, helper: Helper) -> None:
-        """One that nobody needed for a while; the last one stays."""
+        """Stops a helper that has been idle for IDLE_S, unless it is the last one."""
         is_unused = helper in self._idle and self._loop.time() - helper.idle_since >= IDLE_S * 0.99
         if is_unused and len(self._helpers) > 1:
             self._idle.remove(helper)
@@ -264,14 +263,14 @@ class Helpers:
             self._stop(asked)
 
     def _stop(self, asked: Asked) -> None:
-        """One that waits is passed over when its turn comes."""
+        """Kills the task's helper, if it has one. A queued task is skipped when its turn comes."""
         if (helper := asked.helper) is not None and helper.asked is asked:
-            self._leave(helper)
+            self._detach_task(helper)
             helper.stop()
 
 
 TIME_IS_UP = TooLarge("canceling statement due to statement timeout: it took too long", sqlstate="57014").info
 
 
-def _tell_nobody(found: Any, error: StoreError | None) -> None:
-    """The one who asked has given the task up, or knows the answer."""
+def _ignore_answer(found: Any, error: StoreError | None) -> None:
+    """Replaces the callback of a finished or cancelled task."""

@@ -1,4 +1,4 @@
-"""The helper's side: one task after the other, until the node closes the socket or kills the process."""
+"""A helper process runs one task at a time, until the node closes its socket or kills it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from nodes.helpers.tasks import Answer, Ready, Task, replies, tasks
 from nodes.storage.sqlite_view import StoreView
 from nodes.wire.frames import encode_frame
 
-MOST_BYTES = 512 << 20  # of memory that SQLite may take: a statement over it is refused, and the machine is not filled
+MOST_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
 STORES_OPEN = 8
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -25,20 +25,20 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def serve(channel: socket.socket) -> None:
     apsw.hard_heap_limit(MOST_BYTES)
-    bench = Bench()
+    worker = Worker()
     channel.sendall(encode_frame(replies.encode(Ready(os.getpid()))))
     while (body := _read_frame(channel)) is not None:
-        channel.sendall(encode_frame(replies.encode(bench.answer(body))))
+        channel.sendall(encode_frame(replies.encode(worker.answer(body))))
 
 
-class Bench:
-    """What a helper keeps from one task to the next."""
+class Worker:
+    """Keeps a helper's stores open between tasks."""
 
     def __init__(self) -> None:
         self._views: OrderedDict[str, StoreView] = OrderedDict()
 
     def answer(self, body: bytes) -> Answer:
-        """Whatever a task meets is told to who asked: a helper does not end by it."""
+        """Runs a task. Every error becomes an answer, so a failing task does not end the helper."""
         try:
             return Answer(msgspec.Raw(_encode(self._carry_out(tasks.decode(body)))))
         except StoreError as error:
@@ -58,7 +58,7 @@ class Bench:
         return task.work.run(evaluator)
 
     def _view(self, path: str) -> StoreView:
-        """An open file would keep a store on the disk that was replaced: those that are gone are closed."""
+        """Returns the view of a store. Closes views of deleted stores first, because they would hold disk space."""
         for each in [each for each in self._views if not os.path.exists(each)]:
             self._views.pop(each).close()
         if path not in self._views:
@@ -70,7 +70,7 @@ class Bench:
 
 
 def _read_frame(channel: socket.socket) -> bytes | None:
-    """None: the node has closed the socket."""
+    """Returns the next frame's body, or None if the node has closed the socket."""
     head = channel.recv(4, socket.MSG_WAITALL)
     if len(head) < 4:
         return None

@@ -1,4 +1,4 @@
-"""What a node asks of a helper process, and what it is answered. A frame is four bytes of length and MessagePack."""
+"""Defines the messages between a node and its helpers. A frame is a four-byte length followed by MessagePack."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ TABLES_MEASURED = 200
 
 
 class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
-    """The results of a request from the rows of its shards, each an encoded list[ShardRows]. It is Work that needs no
-    store. A node passes the results on to the client as they are, encoded."""
+    """Merges the shards' encoded list[ShardRows] into a request's results. This `Work` needs no store. The node
+    forwards the results to the client without decoding them."""
 
     answer: ClassVar[Any] = tuple[msgspec.Raw, list[int]]  # the results and their row counts
 
@@ -61,14 +61,14 @@ decode_rows: Callable[[msgspec.Raw], list[ShardRows]] = msgspec.msgpack.Decoder(
 
 
 class Task(msgspec.Struct, array_like=True, tag="task"):
-    """Work on the store in the file `path`, or "" for none."""
+    """Asks for `work` on the store at `path`, which is "" if no store is needed."""
 
     path: str
     work: ReadRows | Evaluate | PlanStatements | MergeRows | DigestRows | MeasureTables
 
 
 class Ready(msgspec.Struct, array_like=True, tag="ready"):
-    """A helper has begun: its process id."""
+    """A new helper reports its process id."""
 
     pid: int
 
@@ -77,7 +77,7 @@ NOTHING = msgspec.Raw(msgspec.msgpack.encode(None))
 
 
 class Answer(msgspec.Struct, array_like=True, tag="answer"):
-    """`found`: the answer, encoded; or an error, or what the damage is that the store has."""
+    """Carries the encoded result in `found`, or an `error`, or a description of the store's `damage`."""
 
     found: msgspec.Raw = NOTHING
     error: ErrorInfo | None = None

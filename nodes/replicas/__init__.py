@@ -1,1 +1,1 @@
-"""The replicas of a node, and the driver that carries out what their state machines decide."""
+"""Runs a node's replicas, and carries out what their state machines decide."""

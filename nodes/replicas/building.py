@@ -1,14 +1,11 @@
-"""How the replicas of a node begin: from what the journal says of them, and their stores.
+"""Starts a node's replicas from their journal records and their stores (docs/architecture/4-engine.md).
 
-A store that does not hold what was written is set aside, and the replica begins again with an empty one. Its log is
-sound, for the journal has checksums of its own:
+A replica with a damaged store stops, rewrites its log to the journal, and restarts with an empty store. The log is
+sound, because the journal has its own checksums. If the log is complete, it is applied again. Otherwise the leader
+sends a copy of its store (transfer.py).
 
-    store is damaged → the replica stops → its log is written anew → it begins with that log and an empty store
-        the log still has everything: it is applied again
-        else: the leader sends a copy of its store (nodes/replicas/transfer.py)
-
-*Invariants*: no promise, vote or acknowledged entry is forgotten; a replica without its store neither stands for
-election nor leads (`ReplicatedLog.lacks_store`); a damaged file is deleted only when a sound store has taken its place.
+*Invariants*: no promise, vote or acknowledged entry is forgotten. A replica without a store neither stands for election
+nor leads (`ReplicatedLog.lacks_store`). A damaged file is deleted only after a sound store has replaced it.
 """
 
 from __future__ import annotations
@@ -32,18 +29,17 @@ class Builder:
 
     def __init__(self, driver: LocalNode) -> None:
         self.driver = driver
-        self._waiting: list[tuple[Replica, list[Any]]] = []  # stopped, to begin again with these records
+        self._waiting: list[tuple[Replica, list[Any]]] = []  # stopped replicas, and the records to restart them with
 
     def tick(self) -> None:
-        """Who could not begin again, as when the disk was full, tries it again."""
+        """Retries restarts that failed, for example because the disk was full."""
         if self._waiting and self.driver.now % AGAIN_TICKS == 0:
             waiting, self._waiting = self._waiting, []
             for group, records in waiting:
                 self._set_aside(group, records)
 
     def build(self, name: str, records: list[Any], damage: str = "") -> None:
-        """A replica takes part from now on. `records`: what the journal says of it. `damage`: why it has lost its
-        store."""
+        """Starts a replica from its journal records. `damage` explains why it has lost its previous store."""
         try:
             self._build(name, records, damage)
         except StoreDamaged as error:
@@ -60,7 +56,7 @@ class Builder:
         self.driver.add_replica(name, store, records, damage)
 
     def begin_again(self, group: Replica) -> None:
-        """It has stopped, for its store is damaged."""
+        """Restarts a replica that has stopped because its store is damaged."""
         group.transfer.close()
         records = group.log.state_records(entries=True)
         *first, last = [encode_record((group.code, record)) for record in (Anew(), *records)]
@@ -73,18 +69,18 @@ class Builder:
 
         def done(_: Any, error: BaseException | None) -> None:
             if driver.groups.get(group.code) is not group:
-                return  # it was given up meanwhile
+                return  # this node has left the group meanwhile
             try:
                 if error is not None:
                     raise error
                 self.build(name, records, group.stopped)
             except (OSError, ReplicaStopped, StoreBlocked) as failure:
-                driver.log.error("%s: the replica here cannot begin again yet: %s", name, failure)
+                driver.log.error("%s: the local replica cannot restart yet: %s", name, failure)
                 self._waiting.append((group, records))
             else:
                 begun = driver.groups[group.code]
-                driver.log.info("%s: the replica here begins again", name)
-                if not begun.log.lacks_store:  # the log has everything
+                driver.log.info("%s: the local replica has restarted", name)
+                if not begun.log.lacks_store:  # the log is complete
                     driver.changes.note(REPLICA_RENEWED, driver.node, name)
 
         driver.read(lambda: driver.stores.set_aside(name), done)

@@ -1,10 +1,10 @@
-"""This node's clock as its groups hear of it, from which the oracle takes its time.
+"""Provides the time that this node reports to its groups, and so to the oracle (docs/architecture/11-clocks.md).
 
-The wall clock may be set. When it is put back, this one goes on at half speed until both agree again: so oracle time
-never stands still, and "five seconds ago" stays a moment that has just been. When the wall clock is put ahead, this one
-follows at once. It does not tell how old something is that the store keeps (nodes/core/txn/elapsed.py does).
+If the wall clock is set back, this clock runs at half speed until the two agree again. So oracle time never stands
+still, and "five seconds ago" remains a recent moment. If the wall clock is set forward, this clock follows at once.
+Retention periods do not use it (nodes/core/txn/elapsed.py).
 
-*Invariant*: it never goes back. It is read once a tick, and whoever watches is told when the wall clock was set.
+*Invariant*: this clock never goes back. It is read once per tick, and reports each jump of the wall clock.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import Callable
 
 from nodes.runtime.world import World
 
-SET_MS = 500  # by so much the wall clock runs away from the steady one within a tick only if somebody sets it
+SET_MS = 500  # the wall clock drifts this far from the monotonic one in a single tick only if it was set
 
 
 class Clock:
-    """`on_set(ms)`: the wall clock was set ahead by so much, or back."""
+    """Calls `on_set(ms)` when the wall clock has jumped. A negative value means that it was set back."""
 
     def __init__(self, world: World, on_set: Callable[[int], None]) -> None:
         self._world = world
@@ -26,7 +26,7 @@ class Clock:
         self._ahead_ms = self.shown_ms - self._steady_ms
 
     def read_ms(self) -> int:
-        """Milliseconds since 1970, more or less."""
+        """Returns the approximate number of milliseconds since 1970."""
         steady_ms, wall_ms = self._world.steady_ms(), self._world.clock_ms()
         self.shown_ms = max(wall_ms, self.shown_ms + (steady_ms - self._steady_ms) // 2)
         by_ms = wall_ms - steady_ms - self._ahead_ms

@@ -1,14 +1,15 @@
-"""What a node lets go of: log entries that its stores hold durably, and journal segments that nobody needs.
+"""Drops log entries that the stores hold durably, and releases journal segments that are no longer needed.
 
-A log is compacted when it has grown long, when it has come to rest, or when the journal needs it. First the store is
-made durable (in a thread, one at a time on a node), then the log lets go, but for some entries that a replica that is a
-little behind may ask for; a leader keeps more for one that is further behind, within bounds. A segment of the journal
-goes when every log has let go of all that lies in it and the small rest (terms, promises, where logs begin) is written
-anew behind it. A log with few small entries need not let go: they are written anew, too. So are those of a log that
-cannot let go, because it cannot apply. What lies up to which segment is itself in the journal, for the next life.
+A log is compacted when it is long or idle, or when it keeps old journal segments alive. First a thread syncs the store,
+one store at a time. Then the log drops its entries, except some for replicas that are slightly behind. A leader keeps
+more, within limits, for a replica that is further behind.
 
-*Invariants*: an entry leaves log and journal only when the store that applied it has confirmed a slot at or past it;
-what replaces a segment's records is durable before the segment is released. docs/architecture/2-wire-and-journal.md.
+A segment is released once all logs have dropped its entries and rewritten their remaining state (terms, promises,
+bases). A small log, or one that cannot apply its entries, is rewritten completely instead. A *boundary* records how far
+each log reached when a segment began. Boundaries are journalled, so they survive a restart.
+
+*Invariants*: an entry leaves the log and the journal only after the store has confirmed its slot as durable. A segment
+is released only after the records that replace it are durable. See docs/architecture/2-wire-and-journal.md.
 """
 
 from __future__ import annotations
@@ -23,28 +24,28 @@ from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.runtime.messages import NODE_CODE, Anew, Boundaries, Boundary, decode_record, encode_record
 
 LOOK_TICKS = 20
-REST_TICKS = 200  # a log that has not grown for so long is compacted whatever its length
+REST_TICKS = 200  # a log that has not grown for this long is compacted early
 REST_ENTRIES = 50
-LAGGARD_FACTOR = 3  # so many times the usual length a leader's log may reach for a replica that is behind
-COPY_FACTOR = 30  # and for one that is being sent a store, which needs what follows on it
-URGED_LOOKS = 10  # so many looks a log is given to let go before its entries are written anew
-LIGHT_ENTRIES = 100  # so few entries are written anew at once, if they are small
+LAGGARD_FACTOR = 3  # a leader's log may grow to this multiple of the usual length for a lagging replica
+COPY_FACTOR = 30  # the same limit for a replica that is receiving a store and needs the entries after it
+URGED_LOOKS = 10  # a log that blocks a segment gets this many checks to compact before it is rewritten
+LIGHT_ENTRIES = 100  # a log with fewer entries is rewritten at once, if they are small
 
 
 class Compaction:
-    """One node's; `tick` each tick, `records` in each turn after the logs are drained. `boundaries` are those that its
-    last life knew: without them nothing would go before the logs have let go of all that they had at its end."""
+    """The driver calls `tick` every tick, and `records` in every turn after draining the logs. `boundaries` come from
+    the journal. Without them, no segment could be released until the logs had dropped all recovered entries."""
 
     def __init__(self, driver: LocalNode, own_records: list[bytes], boundaries: list[Boundary]) -> None:
         self.driver = driver
         self.released = 0  # segments
-        self._own_records = own_records  # the node's, which every journal must hold
+        self._own_records = own_records  # the node's own records, which the journal must always contain
         self._boundaries = boundaries
         self._seen_segment = driver.journal.segment
         self._is_syncing = False
-        self._writing: Boundary | None = None  # its records are to be written in this turn
+        self._writing: Boundary | None = None  # the boundary to release once the replacement records are durable
         self._is_written = False
-        self._looks = 0  # at the oldest boundary, since the journal is long
+        self._looks = 0  # checks of the oldest boundary since the journal became too long
         if self._seen_segment > (boundaries[-1].segment if boundaries else 1):
             self._note_boundary()
 
@@ -59,13 +60,13 @@ class Compaction:
     # -- logs
 
     def _look(self) -> None:
-        """Compact what can be compacted, and make the store durable that has waited longest for it."""
+        """Compacts the logs that are ready, and syncs the store that has waited longest."""
         waiting = [group for group in self.driver.groups.values() if not group.stopped and not self._compacts(group)]
         if waiting and not self._is_syncing:
             self._sync(min(waiting, key=lambda group: group.sync_begun_at))
 
     def _compacts(self, group: Replica) -> bool:
-        """False: its log should let go of what its store does not hold durably yet."""
+        """Compacts the log if that is due. Returns False if the store has to be synced first."""
         held = group.applied_slot - group.log.first_slot + 1
         kept = self._kept(group, held)
         if kept is None:
@@ -80,10 +81,10 @@ class Compaction:
         return group.synced_slot >= slot
 
     def _kept(self, group: Replica, held: int) -> int | None:
-        """How many applied entries the log should keep; None: it is fine as it is."""
+        """Returns how many applied entries the log should keep, or None if no compaction is due."""
         constants = self.driver.constants
-        if self._is_urged(group):
-            # As much as the segment needs goes, or all that is durable: under load a store is always a little behind.
+        if self._blocks_journal(group):
+            # Drop only what the segment requires or is already durable, because under load a store always lags a bit.
             return max(0, group.applied_slot - max(group.synced_slot, self._boundaries[0].slots[group.code]))
         if held >= constants.compact_entries:
             return constants.kept_entries
@@ -94,16 +95,16 @@ class Compaction:
         return None
 
     def _slowest(self, group: Replica, held: int) -> int:
-        """A leader keeps what its slowest replica still lacks, unless that has become too much."""
+        """Returns the slot after which a leader keeps entries for its slowest replica, unless they are too many."""
         usual = self.driver.constants.compact_entries
         if (copied := self._copied(group)) is not None:
             return copied
-        if self._is_urged(group) or held >= LAGGARD_FACTOR * usual:
+        if self._blocks_journal(group) or held >= LAGGARD_FACTOR * usual:
             return group.applied_slot
         return min(group.log.progress().values(), default=group.applied_slot)
 
     def _copied(self, group: Replica) -> int | None:
-        """The slot of a store that a replica is being sent, while the log is kept from there on for it."""
+        """Returns the slot of the oldest store copy in transit, as long as the log keeps the entries after it."""
         held = group.applied_slot - group.log.first_slot + 1
         return group.transfer.oldest_slot() if held < COPY_FACTOR * self.driver.constants.compact_entries else None
 
@@ -118,10 +119,10 @@ class Compaction:
         def synced(slot: int | None, error: BaseException | None) -> None:
             self._is_syncing = False
             if isinstance(error, SyncFailed):
-                raise error  # which ends the process
+                raise error  # this ends the process
             if error is not None:
                 self.driver.log.error("the store of %s could not be made durable: %s", group.group, error)
-                group.heed(store, error)
+                group.fail_if_damaged(store, error)
             elif store is group.store and not group.stopped:
                 group.synced_slot = max(group.synced_slot, slot or 0)
             if slot:
@@ -140,8 +141,8 @@ class Compaction:
     def _needs(self, group: Replica, boundary: Boundary) -> bool:
         return group.log.first_slot <= boundary.slots.get(group.code, 0)
 
-    def _is_urged(self, group: Replica) -> bool:
-        """The journal has become long, and this log needs its oldest segments."""
+    def _blocks_journal(self, group: Replica) -> bool:
+        """Returns whether the journal is too long and this log needs its oldest segments."""
         return self._is_long() and self._needs(group, self._boundaries[0])
 
     def _is_long(self) -> bool:
@@ -164,12 +165,12 @@ class Compaction:
             self.driver.wake()
 
     def _is_light(self, group: Replica) -> bool:
-        """So little is in its log that it is sooner written anew than waited for."""
+        """Returns whether the log is so small that rewriting it is better than waiting for its compaction."""
         is_short = group.log.last_slot - group.log.first_slot < LIGHT_ENTRIES
         return is_short and group.log.held_bytes() < self.driver.constants.light_bytes
 
     def records(self) -> list[bytes]:
-        """What must be journalled now, with nothing left to drain; `on_durable` when it is."""
+        """Returns the replacement records to journal now. All logs must be drained, and `on_durable` must follow."""
         if self._writing is None or self._is_written:
             return []
         self._is_written = True
@@ -185,7 +186,7 @@ class Compaction:
 
     def on_durable(self) -> None:
         boundary, self._writing = self._writing, None
-        assert boundary is not None, "nobody else writes states"
+        assert boundary is not None, "no replacement records were being written"
         self._boundaries, self._looks = self._after(boundary), 0
         self.driver.journal.release(boundary.segment)
         self.released = boundary.segment - 1
@@ -195,7 +196,7 @@ class Compaction:
 
 
 def read_records(journal: Iterable[bytes]) -> dict[int, list[Any]]:
-    """Code -> what the journal says of it, oldest first; of a log that was written anew, all from there on."""
+    """Groups the journal's records by group code, oldest first. A rewritten log discards its earlier records."""
     found: dict[int, list[Any]] = {}
     for data in journal:
         try:

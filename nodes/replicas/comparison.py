@@ -1,18 +1,18 @@
-"""The replicas of a shard compare their rows in the background, a part at a time.
+"""The replicas of a shard compare their rows in the background, one part at a time (docs/architecture/4-engine.md).
 
     leader                                       every voter, the leader too
       │ a timestamp, closed as of a slot
       │ Compare(ts, slot, rows) ───────────────>   when it has applied the slot, a helper process reads the rows
       │ <────────────────────── Compared(digest)
       │ a majority agrees
-      │ Differs ───────────────────────────────>   who does not: its store is damaged, and it gets another one
+      │ Differs ───────────────────────────────>   a replica that disagrees replaces its damaged store
 
-Checksums tell of pages that changed on the disk. This tells of everything else: a write that the disk has lost, a page
-that changed in memory, or in the write-ahead log. And it reads each page of the tables every now and then.
+Checksums detect pages that changed on the disk. This comparison detects the rest: lost writes, and pages that changed
+in memory or in the write-ahead log. It also reads every page of the tables from time to time.
 
-*Invariants*: a replica is told that it differs only when a majority of the voters agrees on another digest of the same
-rows. If nobody has a majority, nothing is done but to say so.
-*Left out*: the stores of coordinator groups, and what a shard knows of transactions beside their rows.
+*Invariant*: a replica counts as different only if a majority of the voters agrees on another digest of the same rows.
+Without a majority, the leader only logs the disagreement.
+*Left out*: the stores of coordinator groups, and a shard's records of transactions.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ from nodes.replicas.interfaces import Replica
 from nodes.sql.schema import TableDef
 
 EVERY_TICKS = 200
-MOST_TABLES = 100  # of one part; many have no rows
+MOST_TABLES = 100  # limits the tables in one part, because many tables have no rows
 TIMEOUT_MS = 10_000
 _START: tuple[int, list[Any]] = 0, []
 DAMAGE = "its store is damaged: its rows differ from those that a majority of the replicas agrees on"
 
 
 class Comparison:
-    """One replica's side. `compared_at`: the tick in which a majority agreed last while this node led; `whole_at`: in
-    which it had agreed on all rows; None: never."""
+    """Runs on every replica. `compared_at` is the tick when a majority last agreed on a part under this node's
+    leadership, and `whole_at` the tick when it last completed all rows. Both are None until then."""
 
     def __init__(self, group: Replica) -> None:
         self.compared_at: int | None = None
         self.whole_at: int | None = None
         self._group = group
-        self._count = self._number = 0  # `_number` names the part under way, 0: none
+        self._count = self._number = 0  # `_number` identifies the current part (0: none)
         self._tables: list[TablePart] = []
         self._digests: dict[int, Digest] = {}  # by node
         self._next: tuple[int, list[Any]] = _START
-        self._due: tuple[int, Compare] | None = None  # who asks, until the slot is applied
+        self._due: tuple[int, Compare] | None = None  # a request and its sender, kept until the slot is applied
         self._answered = 0
 
     def tick(self) -> None:
@@ -56,7 +56,7 @@ class Comparison:
         if self._due is not None and group.applied_slot >= self._due[1].slot:
             self._answer(*self._due)
         if group.served_epoch and isinstance(group.machine, Shard) and (group.now + group.code) % EVERY_TICKS == 0:
-            self._judge()  # by who has answered until now
+            self._judge()  # decides the previous part with the answers so far
             group.timestamp(self._begin)
 
     def receive(self, sender: int, message: Any) -> None:
@@ -102,9 +102,9 @@ class Comparison:
             if digest != found:
                 group.driver.log.error("%s: the rows of n%d differ from those of the others", group.group, node)
                 group.send(node, group.group, Differs(number))
-        self._go_on(found)
+        self._advance(found)
 
-    def _go_on(self, found: Digest) -> None:
+    def _advance(self, found: Digest) -> None:
         self.compared_at = self._group.now
         if found.index < len(self._tables):
             self._next = self._tables[found.index].table, list(found.last)

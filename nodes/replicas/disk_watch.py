@@ -1,7 +1,7 @@
-"""What a node does while its disk takes nothing new: it has others lead, and refuses writes where it still leads.
+"""While a node's disk is full or not writable, it hands over its leaderships, and refuses writes where it still leads.
 
-Reads go on, and so does all that ends what has begun. When there is room again the node takes writes again by itself.
-*Left out*: what is wrong with the disk. The node looks (`nodes/storage/reserve.py`), and journal and stores tell.
+Reads continue, and started transactions still end. The node accepts writes again as soon as there is room.
+*Left out*: detecting the problem, which nodes/storage/reserve.py, the journal and the stores do.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from nodes.errors import ErrorInfo, Unavailable
 from nodes.replicas.interfaces import LocalNode
 from nodes.reports.activity import DISK_LOW, DISK_OK
 
-HAND_OVER_TICKS = 2_000 // TICK_MS  # if this node leads for so long after that, the others have no room either
+HAND_OVER_TICKS = 2_000 // TICK_MS  # if this node still leads after this long, the others have no room either
 RETRY_AFTER_S = 5
 
 
 class DiskWatch:
-    """`trouble`: what is wrong, "" for nothing. `refusal`: what those are told who want to write."""
+    """`trouble` describes the disk's problem, or is "". `refusal` is the error for new writes."""
 
     def __init__(self, driver: LocalNode) -> None:
         self.trouble = ""
@@ -25,7 +25,7 @@ class DiskWatch:
         self._since = 0
 
     def look(self, trouble: str) -> None:
-        """What the node and its journal say; the stores are asked here."""
+        """Updates the state from the `trouble` of the node and its journal, or else from a store's."""
         driver = self._driver
         trouble = trouble or next((group.store.trouble for group in driver.groups.values() if not group.stopped), "")
         if bool(trouble) != bool(self.trouble):
@@ -37,7 +37,7 @@ class DiskWatch:
         self.trouble, self.refusal = trouble, self._refusal(trouble) if trouble else None
 
     def _refusal(self, trouble: str) -> ErrorInfo:
-        """A client tries again at once, for another node may lead by then, but not when that did not help."""
+        """Lets clients retry at once while another node may take over, and asks them to wait after that."""
         is_lasting = self._driver.now - self._since >= HAND_OVER_TICKS
         detail = {"retry_after_s": RETRY_AFTER_S} if is_lasting else {}
         return Unavailable(f"n{self._driver.node} refuses writes: {trouble}", detail=detail).info

@@ -1,14 +1,13 @@
-"""The driver of a node: it carries out what the cores decide, always in this order:
+"""The driver carries out the effects of a node's state machines, always in this order:
 
     make durable → send → apply → answer                                    (docs/architecture/7-node.md)
 
-Per turn of the loop, what all groups want written is one submission to the journal, and what one peer should get is
-one frame. It is synchronous and knows no sockets: `Network` and `JournalWriter` are the node's (nodes/runtime/node.py)
-or the simulator's.
+Each turn of the event loop makes one journal submission for all groups, and one frame for each peer. The driver is
+synchronous and has no sockets. The node (nodes/runtime/node.py) or the simulator supplies network and journal.
 
-*Invariants*: a promise leaves only when the records of its drain, and all before them, are durable. A client hears the
-name of an attempt before anything of it reaches a peer or the journal. A replica that cannot apply an entry stops and
-says why; it is never driven again.
+*Invariants*: a promise is sent only when the records of its drain and all earlier ones are durable. An attempt's id is
+sent to the client before any part of the attempt reaches a peer or the journal. A replica that cannot apply an entry
+stops, reports why, and is never driven again.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ MAX_ROUNDS = 64
 
 
 class _Held(NamedTuple):
-    """What waits for the journal to sync up to `ticket`."""
+    """These effects wait until the journal has synced `ticket`."""
 
     ticket: int
     promises: list[tuple[int, int, Any]]
@@ -61,7 +60,7 @@ class _Held(NamedTuple):
 
 
 class Driver:
-    """One node, opened. `records` are the journal's, by group code; `own_records` those of the node itself, encoded."""
+    """`records` holds the journal's records by group code, and `own_records` the node's own encoded records."""
 
     def __init__(
         self,
@@ -99,7 +98,7 @@ class Driver:
         self.clock = Clock(world, self._on_clock_set)
         self.disk = DiskWatch(self)
         self.groups: dict[int, Group] = {}
-        self.touched: dict[Group, None] = {}  # to be looked at for something to drain, in this order
+        self.touched: dict[Group, None] = {}  # the groups that may need a drain, in order
         self._outgoing: dict[int, list[tuple[int, Any]]] = {}
         self._local: deque[tuple[int, Any]] = deque()
         self._records: list[bytes] = []
@@ -116,7 +115,7 @@ class Driver:
 
     @property
     def is_ready(self) -> bool:
-        """May requests come? A node that joins knows no table before it has a replica of `s0`."""
+        """Returns whether the node can serve requests. A joining node has no catalog until it has a replica of `s0`."""
         system = self.groups.get(ids.group_code(SYSTEM))
         is_founder = self.node in self.placement.founded[SYSTEM]
         return system is not None and (is_founder or system.applied_slot > 0) and not system.log.lacks_store
@@ -129,7 +128,7 @@ class Driver:
         log = core(self.node, known, records, self.rng, self._timing, eager, Point(store.applied, store.epoch))
         for _ in range(self.now % self._timing.heartbeat):
             log.tick(self.clock.shown_ms)  # all replicas of a node send their heartbeats in the same tick
-        group = Group(self, name, ids.group_code(name), known, log, store, self.stores, damage)
+        group = Group(self, name, ids.group_code(name), known, log=log, store=store, stores=self.stores, damage=damage)
         self.placement.know(name, known)
         self.build_machine(group)
         self.groups[group.code] = group
@@ -141,22 +140,22 @@ class Driver:
         name = ids.group_name(code)
         self.stores.drop(name, None)
         self.builder.build(name, [joined])
-        self.log.info("%s: a replica begins here", name)
+        self.log.info("%s: this node has started a replica", name)
 
     def remove_replica(self, code: int) -> None:
         self.router.remove_local(self.groups.pop(code).group)
 
     def build_machine(self, group: Group) -> None:
-        """The state machine of what the group's store holds."""
+        """Builds the group's state machine from its store."""
         if group.group[0] == "c":
             group.machine = Coordinator(cast(Decisions, group.store), group, group.group == ORACLE_GROUP)
             return
         engine = cast(Engine, group.store)
         group.machine = Shard(engine, group)
-        if group.group == SYSTEM and not group.log.lacks_store:  # until it has one, the tables of before are known
+        if group.group == SYSTEM and not group.log.lacks_store:  # without a store, the old catalog stays in use
             self.catalog.read_from(engine)
 
-    # -- Surroundings of the gateway, and what groups ask
+    # -- services for the gateway (`Surroundings`) and the groups
 
     def send(self, node: int, target: str, message: Any) -> None:
         self._send(node, GATEWAY_CODE if target == GATEWAY else ids.group_code(target), message)
@@ -221,7 +220,7 @@ class Driver:
             return lambda: None
         return system.work(work, user, max(1, deadline - self.now) * TICK_MS, then)
 
-    # -- what happens to the node
+    # -- events
 
     def receive(self, peer: int, items: list[tuple[int, Any]]) -> None:
         for code, message in items:
@@ -229,7 +228,7 @@ class Driver:
         self.wake()
 
     def on_durable(self, ticket: int) -> None:
-        """The journal has synced everything up to the ticket."""
+        """Releases the effects that waited for the journal to sync `ticket`."""
         while self._held and self._held[0].ticket <= ticket:
             held = self._held.popleft()
             for node, code, message in held.promises:
@@ -271,14 +270,14 @@ class Driver:
         self.changes.note(CLOCK_SET, self.node, words=f"by {by_ms / 1_000:+,.1f} s")
 
     def keep(self, record: bytes, then: Callable[[], None] | None = None) -> None:
-        """Into the journal with the next turn; `then` when it is durable."""
+        """Journals a record in the next turn, and calls `then` once it is durable."""
         self._records.append(record)
         if then is not None:
             self._thens.append(then)
         self.wake()
 
     def hand_over(self) -> None:
-        """Before a wanted stop: every leadership goes to the most caught-up peer."""
+        """Hands over all leaderships, for example before a planned shutdown."""
         for group in self.groups.values():
             group.hand_over()
         self.wake()
@@ -291,20 +290,20 @@ class Driver:
             self.world.call_soon(self.turn)
 
     def turn(self) -> None:
-        """Deliver what is local and drain the logs, until nothing is left to do here; then send and submit."""
-        self._is_turn_due = True  # what is asked within the turn is done within it
+        """Delivers local messages and drains the logs until nothing is left. Then sends frames and submits records."""
+        self._is_turn_due = True  # this turn also handles the work that arises during it
         rounds = 0
         while rounds < MAX_ROUNDS and (self._deliver_local() or self._flush_desk() or self._drain_groups()):
             rounds += 1
-        self.network.flush()  # a client hears the name of its attempt before anything of it is written or sent
+        self.network.flush()  # a client gets its attempt's id before any of the attempt is written or sent
         if rounds < MAX_ROUNDS and (states := self.compaction.records()):
             self._records += states
             self._thens.append(self.compaction.on_durable)
         self._send_all()
-        self._submit()  # last: the journal's thread would wait for this one, and hold it up
+        self._submit()  # comes last, because the journal's thread would compete with this one
         self._is_turn_due = False
         if rounds == MAX_ROUNDS:
-            self.wake()  # whoever talks to himself for long must not keep the loop from everybody else
+            self.wake()  # a long chain of local messages must not monopolize the event loop
 
     def _deliver_local(self) -> bool:
         if not self._local:
@@ -322,7 +321,7 @@ class Driver:
                 self.gateway.receive(sender, message)
             return
         if type(message) is MembersAre:
-            self.placement.on_told(code, message)
+            self.placement.on_members_are(code, message)
             return
         group = self.groups.get(code)
         if group is None or group.stopped:
@@ -339,12 +338,12 @@ class Driver:
         if not self.desk.is_gathering:
             return False
         request = self.desk.flush(self.now)
-        assert request is not None, "somebody asked"
+        assert request is not None, "a desk with callers must produce a request"
         self.to_leader(ORACLE_GROUP, request)
         return True
 
     def _drain_groups(self) -> bool:
-        """A drain is all there is; what carrying it out gives the log to do touches the group again."""
+        """Drains each touched group once. If the effects give its log more to do, the group is touched again."""
         touched, self.touched = self.touched, {}
         is_busy = False
         for group in touched:
@@ -365,7 +364,7 @@ class Driver:
             if effects.mark:
                 self._promises.append((node, code, message))
             else:
-                self._send(node, code, message)  # the core holds back what rests on an earlier mark
+                self._send(node, code, message)  # the log itself holds back promises that need an earlier mark
         try:
             group.carry_out(effects)
         except ReplicaStopped as error:

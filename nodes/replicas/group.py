@@ -1,12 +1,10 @@
-"""One replica of one group on this node: a log, and the state machine that its entries drive.
+"""Connects one replica's log with its state machine. It is the machine's `Host`, and applies the log's effects.
 
-It is the `Host` of its machine and carries out what the log's `drain` returns, with the driver.
+Nothing waits for a follower to apply entries, so it collects them until the next tick. Batches are cheaper, and
+follower reads then flush the store at most once per tick.
 
-A follower, for whose applying nobody waits, gathers entries up to the next tick: many at once cost less, and who reads
-at a follower has its store written once a tick at most.
-
-*Invariants*: the machine leads from the application of the leader's own first entry on, and stops leading before it
-sees another message once the log has another epoch or leader. What it proposes, it proposes in the epoch it serves.
+*Invariants*: the machine leads once the leader's first own entry is applied. When the log changes its epoch or leader,
+the machine stops leading before it sees another message. It proposes only in the epoch that it serves.
 """
 
 from __future__ import annotations
@@ -36,11 +34,11 @@ if TYPE_CHECKING:
 
 
 FOLLOWER_BATCH = 64  # entries
-TRIED_KEPT = 64  # questions
+TRIED_KEPT = 64  # remembered handover requests
 
 
 class Group:
-    """`code` names the group on the wire and in the journal; `machine` is set by whoever builds both."""
+    """`code` identifies the group on the wire and in the journal. The driver sets `machine` after construction."""
 
     machine: Machine
 
@@ -58,7 +56,7 @@ class Group:
         self.driver = driver
         self.group = name
         self.code = code
-        self.configuration = configuration  # the newest that is known to be chosen
+        self.configuration = configuration  # the newest members that are known to be chosen
         self.log = log
         self.store = store
         self.transfer = Transfer(self, stores, driver.boot << 40)
@@ -67,17 +65,17 @@ class Group:
         self.elections_won = 0
         self.node = driver.node
         self.served_epoch = 0
-        self._own_epoch = 0  # led here, and an entry of it is applied
+        self._own_epoch = 0  # the epoch that this replica leads, once one of its entries is applied
         self.applied_slot = self.synced_slot = store.applied
         self.sync_begun_at = 0  # the tick of the last sync of the store
-        self.applied_at = 0  # the tick of the last entries
-        self.grown_bytes = 0  # of entries applied since the log was compacted
+        self.applied_at = 0  # the tick when entries were last applied
+        self.grown_bytes = 0  # the size of the entries applied since the last compaction
         self.rebalance = Rebalance(driver.constants.rebalance_after_ms // TICK_MS)
         self.stopped = ""
-        self._damage = damage  # why it has lost its store
-        self._tried: dict[tuple[int, int], int] = {}  # question of an operator -> epoch in which it was carried out
+        self._damage = damage  # why the replica has lost its previous store
+        self._tried: dict[tuple[int, int], int] = {}  # the epoch in which each handover request was tried
         self._recovered_slot = log.last_slot
-        self._waiting: list[Entry] = []  # chosen, and to be applied by a follower at the next tick at the latest
+        self._waiting: list[Entry] = []  # chosen entries that a follower applies by the next tick
         self._is_apply_due = False
         self._confirms: dict[int, Callable[[bool], None]] = {}
         self._next_token = 0
@@ -102,7 +100,7 @@ class Group:
 
     @property
     def preferred(self) -> int:
-        """The node that should lead: the first voter that is not to leave the cluster."""
+        """Returns the node that should lead: the first voter that is not leaving the cluster."""
         leaving, voters = self.driver.placement.roster.leaving, self.configuration.members.voters
         if not leaving:
             return voters[0]
@@ -149,13 +147,13 @@ class Group:
             except ReplicaStopped as stopped:
                 self.fail(stopped)
             if isinstance(error, DamageMet):
-                self.heed(store, StoreDamaged(error.damage))
+                self.fail_if_damaged(store, StoreDamaged(error.damage))
             self.driver.wake()
 
         return self.driver.world.work(store, work, user, timeout_ms, answered)
 
     def note(self, step: str, txn: bytes, detail: Any = None) -> None:
-        """What is applied again after a restart happened at another time: it is not noted."""
+        """Notes a step, except while entries are replayed after a restart, which would give it the wrong time."""
         if self.applied_slot >= self._recovered_slot:
             self.driver.trace.note(step, txn, self.group, detail)
             self.lock_waits.on_step(self.machine, step, txn, detail)
@@ -164,14 +162,14 @@ class Group:
 
     def receive_log(self, sender: int, message: Any) -> None:
         if type(message) in TAKE_OVERS and self.refusal:
-            self.log.decline(sender)  # who refuses writes takes no leadership over
+            self.log.decline(sender)  # a node that refuses writes must not take over
             self._touch()
             return
         self.log.receive(sender, message)
         self.follow_leadership()
 
     def receive(self, sender: int, message: Any) -> None:
-        """What is not the log's."""
+        """Handles every message that is not for the log."""
         kind = type(message)
         if kind in TRANSFER_MESSAGES:
             self.transfer.receive(sender, message)
@@ -185,7 +183,7 @@ class Group:
             self.machine.receive(sender, message)
 
     def flush(self) -> None:
-        """What was applied goes into the store, if it can be written now, or the replica stops."""
+        """Writes the applied entries to the store, unless it is blocked. Stops the replica if the write fails."""
         try:
             with suppress(StoreBlocked):
                 self.machine.flush()
@@ -219,14 +217,14 @@ class Group:
         self.lock_waits.tick(self.machine)
 
     def replace(self, store: Store, epoch: int) -> None:
-        """The store of the leader of `epoch` is this one's now, and the state machine is built anew from it."""
-        assert not self.served_epoch, "who serves has everything"
-        assert store.applied > self.delivered_slot, "a store is replaced by one that has applied more"
+        """Switches to a store copied from the leader of `epoch`, and rebuilds the state machine from it."""
+        assert not self.served_epoch, "a serving leader must not replace its store"
+        assert store.applied > self.delivered_slot, "the new store must have applied more entries"
         if self.log.lacks_store:
             self.driver.changes.note(REPLICA_RENEWED, self.node, self.group)
         self.store = store
         self.applied_slot = self.synced_slot = store.applied
-        self._waiting, self._is_apply_due = [], False  # applied there
+        self._waiting, self._is_apply_due = [], False  # the new store already contains these entries
         self.log.install(Point(store.applied, store.epoch), epoch, store.configuration)
         self.driver.build_machine(self)
         if store.configuration is not None:
@@ -234,12 +232,12 @@ class Group:
         self._touch()
 
     def change(self, members: Members) -> None:
-        """Propose other members. NotLeader, ChangeRefused."""
+        """Proposes new members. Raises NotLeader or ChangeRefused."""
         self.log.change(members, self.served_epoch)
         self._touch()
 
     def _note_members(self, configuration: Configuration) -> None:
-        """These were chosen, and are applied."""
+        """Adopts members that are chosen and applied."""
         self.configuration = newer(self.configuration, configuration)
         self.driver.placement.know(self.group, self.configuration)
 
@@ -248,7 +246,7 @@ class Group:
         self._touch()
 
     def hand_over(self, to: int | None = None) -> None:
-        """To `to`; else to the preferred leader, or if that is not near to the most caught-up peer."""
+        """Hands over to `to`. The default is the preferred leader if it is near, or else the most up-to-date peer."""
         preferred = self.preferred
         if to is None and preferred != self.node and self.log.is_near(preferred):
             to = preferred
@@ -257,18 +255,18 @@ class Group:
         self._touch()
 
     def on_hand_over(self, message: HandOver) -> None:
-        """Somebody wants another node to lead, and asks until it is told by that one. A question is carried out in one
-        epoch only: an heir that does not take over costs the group a moment, not as long as is asked."""
+        """Handles a handover request, which the gateway repeats until the new leader answers. Each request is tried in
+        only one epoch, so a successor that fails to take over interrupts the group only briefly."""
         answer = LedBy(message.number, self.group, self.leader)
         question = (message.gateway, message.number)
         heir = node_name(message.to)
         if not self.served_epoch:
             self.send(message.gateway, GATEWAY, answer)
         elif message.to == self.node:
-            self.confirm(lambda confirmed: self._tell_that_it_leads(message, confirmed))
+            self.confirm(lambda confirmed: self._report_leadership(message, confirmed))
         elif self._tried.get(question) == self.served_epoch:
             if self.log.is_near(message.to):
-                self.hand_over(message.to)  # else it may still take over: nothing certain can be said
+                self.hand_over(message.to)  # there is no answer yet, because the successor may still take over
         elif question in self._tried:
             answer.refusal = f"{heir} did not take {self.group} over from n{self.node}"
             self.send(message.gateway, GATEWAY, answer)
@@ -278,28 +276,28 @@ class Group:
                 del self._tried[next(iter(self._tried))]
             self.hand_over(message.to)
         else:
-            answer.refusal = f"{heir} is not heard of by n{self.node}, which leads {self.group}, or is behind"
+            answer.refusal = f"{heir} is behind or does not answer n{self.node}, which leads {self.group}"
             self.send(message.gateway, GATEWAY, answer)
 
-    def _tell_that_it_leads(self, message: HandOver, confirmed: bool) -> None:
+    def _report_leadership(self, message: HandOver, confirmed: bool) -> None:
         answer = LedBy(message.number, self.group, self.leader, self.served_epoch, leads=confirmed)
         self.send(message.gateway, GATEWAY, answer)
 
     def needs_drain(self) -> bool:
-        """Is there anything that `drain` or `carry_out` would do?"""
+        """Returns whether `drain` or `carry_out` has anything to do."""
         return self._is_apply_due or self.log.needs_drain()
 
     @property
     def delivered_slot(self) -> int:
-        """The last slot that the log handed over; what waits behind the applied slot included."""
+        """Returns the last slot that the log has delivered, which may not be applied yet."""
         return self._waiting[-1].slot if self._waiting else self.applied_slot
 
     def _touch(self) -> None:
-        """The log may have something to drain now; the driver looks at no other group."""
+        """Marks the log as possibly needing a drain. The driver checks only marked groups."""
         self.driver.touched[self] = None
 
     def follow_leadership(self) -> None:
-        """Something happened to the log. Has the leadership that is served gone?"""
+        """Stops serving if an event in the log has ended the served leadership."""
         self._touch()
         if self.served_epoch and not (self.log.leads and self.log.epoch == self.served_epoch):
             self._stop_serving()
@@ -311,26 +309,26 @@ class Group:
 
     @property
     def why_stopped(self) -> str:
-        """In words, "" if it goes on: it has stopped for good, or until it has a store again."""
+        """Returns why the replica has stopped or is waiting for a store, or "" if it is running."""
         if self.stopped or not self.log.lacks_store:
             return self.stopped
         return f"{self._damage or 'its store is lost'}; it waits for a copy of the leader's"
 
     def fail(self, error: ReplicaStopped) -> None:
-        """It cannot go on with its store."""
+        """Stops the replica after an error of its store, and restarts it if the store is damaged."""
         if self.stopped:
             return
         self.stop(str(error))
         if isinstance(error, StoreDamaged):
             self.driver.builder.begin_again(self)
 
-    def heed(self, store: Store, error: BaseException | None) -> None:
-        """A thread met that in the store."""
+    def fail_if_damaged(self, store: Store, error: BaseException | None) -> None:
+        """Fails the replica if a thread or helper has found its current store damaged."""
         if isinstance(error, StoreDamaged) and store is self.store:
             self.fail(error)
 
     def stop(self, why: str) -> None:
-        """The replica cannot go on; it leads nothing any more and is never driven again."""
+        """Stops the replica for good. It stops leading, and is never driven again."""
         self.stopped = why
         if self.served_epoch:
             self._stop_serving()
@@ -340,7 +338,7 @@ class Group:
         driver.changes.note(REPLICA_STOPPED, self.node, self.group, why)
 
     def carry_out(self, effects: LogEffects) -> None:
-        """Apply what is chosen and durable, then answer the read indexes (asked before, so never of what follows)."""
+        """Applies the delivered entries, and only then confirms the reads, which may depend on them."""
         if effects.entries or self._is_apply_due:
             self._waiting += effects.entries
             if self._must_apply():
@@ -352,7 +350,7 @@ class Group:
                 then(confirmed and self.served_epoch != 0)
 
     def _must_apply(self) -> bool:
-        """A leader applies at once: answers wait for it. So does `s0`, for the catalog is read on every node."""
+        """A leader applies at once because answers wait for it, and `s0` because every node reads the catalog."""
         return self._is_apply_due or self.log.leads or self.group == "s0" or len(self._waiting) >= FOLLOWER_BATCH
 
     def _apply(self, entries: list[Entry]) -> None:
@@ -368,12 +366,12 @@ class Group:
         self._serve()
 
     def _serve(self) -> None:
-        """As soon as an entry of the epoch that this replica leads is applied."""
+        """Starts serving once an entry of the epoch that this replica leads is applied."""
         if not self.served_epoch and self.log.leads and self._own_epoch == self.log.epoch:
             try:
-                self.machine.flush()  # a store that has fallen back must not lead, and shows it when it is written
+                self.machine.flush()  # a store that has lost commits must not lead, and writing to it reveals that
             except StoreBlocked:
-                return  # until a later tick
+                return  # a later tick tries again
             self.served_epoch = self.log.epoch
             self.rebalance.begin(self.log.handed_over)
             self.machine.lead()

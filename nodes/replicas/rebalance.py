@@ -1,40 +1,38 @@
-"""When a leader gives its group back to the preferred one (docs/architecture/1-shape.md: leaders are spread).
+"""Decides when a leader returns its group to the preferred leader (docs/architecture/3-replicated-logs.md).
 
-Who leads because the preferred leader was away gives the group back once that one has been near for a while: it is
-heard, and its log is as long but for a few entries. A leadership that was handed over on purpose stays where it is
-until the preferred leader has been away: an operator's choice, or that of a node which runs low on disk.
+A replica that was elected while the preferred leader was away hands back once that node has been *near* (reachable and
+almost caught up) for a while. After a deliberate handover, by an operator or a node that is low on disk space, the
+leadership stays where it is until the preferred leader has been away.
 
-Each time the group is given back the next wait is twice as long, so that a preferred leader that stalls again and
-again is left alone for longer and longer. While interactive transactions are open, which end with the leadership that
-holds their locks, it waits PATIENCE times as long more, and not for ever: there may always be one.
+The wait doubles after each return, so a preferred leader that keeps stalling gets the group less and less often. A
+handover aborts open interactive transactions, so they extend the wait, but only by PATIENCE: there may always be one.
 """
 
 from __future__ import annotations
 
 MOST_DOUBLED = 64
-PATIENCE = 12  # times `after`
+PATIENCE = 12  # in multiples of `after`
 
 
 class Rebalance:
-    """Of one replica, over all its leaderships; times in ticks."""
+    """Each replica keeps one instance across all its leaderships. Times are in ticks."""
 
     def __init__(self, after: int) -> None:
         self._after = self._wait = max(1, after)
-        self._near = 0  # so many ticks the preferred leader has been near since it was away
-        self._is_due = False  # it was away, or this leadership was not handed over
+        self._near = 0  # how long the preferred leader has been near since it was last away
+        self._is_due = False  # the preferred leader was away, or this leadership did not begin with a handover
 
     def begin(self, handed_over: bool) -> None:
-        """A leadership begins here; `handed_over` by another leader."""
+        """Starts a leadership. `handed_over` means that another leader asked for it."""
         self._near, self._is_due = 0, not handed_over
 
     def on_away(self) -> None:
-        """The preferred leader is not heard, or the connection to it broke."""
+        """Notes that the preferred leader is silent or disconnected."""
         self._near, self._is_due = 0, True
 
     def tick(self, is_heard: bool, is_near: bool, holds_open: bool) -> bool:
-        """One tick of a leader that is not the preferred one; should it hand over to that one now? Who is heard and a
-        little behind is not away: such a tick does not count. `holds_open`: interactive transactions would end with
-        this leadership."""
+        """Returns whether to hand over to the preferred leader now. A tick in which that node answers but lags neither
+        counts nor resets the wait. `holds_open` means that interactive transactions are open."""
         if not is_heard:
             self.on_away()
         elif is_near:

@@ -1,7 +1,7 @@
-"""Where a group's leader probably is.
+"""Guesses which node leads each group.
 
-A node that holds a replica asks its log; of other groups it keeps what refusals hinted at, starting with the
-preferred leader. A wrong guess costs a refusal, never correctness.
+A node with a replica asks its own log. For other groups it starts with the preferred leader, and follows the hints in
+refusals. A wrong guess costs a refusal, but never affects correctness.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from nodes.ids import node_name
 
 
 class Router:
-    """`members` of every group, by name; `local` gives the leader that a local replica knows (0: none)."""
+    """`members` maps each group's name to its voters."""
 
     def __init__(self, members: Mapping[str, tuple[int, ...]]) -> None:
         self.members = dict(members)
@@ -20,7 +20,7 @@ class Router:
         self._guess = {group: nodes[0] for group, nodes in members.items()}
 
     def on_members(self, group: str, voters: tuple[int, ...]) -> None:
-        """Others may lead the group now."""
+        """Updates a group's voters, and replaces a guess that is no longer among them."""
         self.members[group] = voters
         if self._guess[group] not in voters:
             self._guess[group] = voters[0]
@@ -29,25 +29,25 @@ class Router:
         self._local[group] = leader
 
     def remove_local(self, group: str) -> None:
-        """The local replica has stopped: what it believes counts no more."""
+        """Stops asking a local replica that has stopped."""
         self._local.pop(group, None)
 
     def leader_of(self, group: str) -> int:
-        """A node number, 0 when no leader is known."""
+        """Returns the presumed leader's node number, or 0 if none is known."""
         local = self._local.get(group)
         return local() if local is not None else self._guess.get(group, 0)
 
     def silence_of(self, group: str, node: int, is_connected: Callable[[int], bool]) -> str:
-        """Why `node` had no answer from the group's leader, in words."""
+        """Explains why `node` got no answer from the group's leader."""
         if leader := self.leader_of(group):
-            return f"{group} did not answer, which {node_name(leader)} seems to lead"
+            return f"{group} did not answer ({node_name(leader)} seems to lead it)"
         voters = self.members.get(group, ())
         away = [voter for voter in voters if voter != node and not is_connected(voter)]
         missing = f", of which {node_name(node)} does not reach {_names(away)}" if away else ""
         return f"{group} has no leader that {node_name(node)} knows of; it is on {_names(voters)}{missing}"
 
     def on_hint(self, group: str, refused_by: int, leader: int) -> None:
-        """`refused_by` does not lead the group; it believes that `leader` does (0: it knows none)."""
+        """Updates the guess after `refused_by` has answered that it does not lead. `leader` is its hint, or 0."""
         nodes = self.members.get(group)
         if nodes is None or group in self._local or self._guess[group] != refused_by:
             return
@@ -64,10 +64,8 @@ def _names(nodes: Iterable[int]) -> str:
 
 
 def place(nodes: int, shards: int, replicas: int) -> dict[str, tuple[int, ...]]:
-    """The founders' placement: group -> nodes, the preferred leader first. `s0` is on up to five nodes.
-
-    Coordinator groups c1.. (three, or one per node when there are fewer) and shards take turns over the nodes.
-    """
+    """Maps each group to its founding nodes, with the preferred leader first. `s0` is on up to five nodes. The shards
+    and the coordinator groups (three, or one per node if there are fewer) are placed round-robin."""
 
     def ring(start: int, count: int) -> tuple[int, ...]:
         return tuple((start + i) % nodes + 1 for i in range(count))

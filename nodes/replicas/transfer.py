@@ -1,13 +1,11 @@
-"""One group's part in handing stores to replicas that the log cannot help any more (nodes/core/transfer.py).
+"""Copies a group's store to replicas that cannot catch up from the log (nodes/core/transfer.py has the protocol).
 
-Who leads copies its store, in a thread, for each laggard that its log names or that asks for it, and sends it chunk by
-chunk; before it
-serves, too: when the third replica is gone for good, its own first entry may wait for just that laggard. Who lags
-writes the chunks, makes them durable in a thread, and then exchanges store and state machine in one turn.
+For each replica that lags or asks, the leader copies its store in a thread and sends it in chunks. It does so even
+before it serves: if the third replica is gone for good, its first entry may depend on that laggard. The laggard writes
+the chunks, syncs them in a thread, and then swaps its store and state machine within one turn.
 
-*Invariants*: a store is replaced only by one that has applied more, on a replica that does not lead; the log hears of
-it when the store is durable; a copy goes when its laggard is served, has gone silent for good, or this node leads no
-more.
+*Invariants*: a store is replaced only by one that has applied more, and never on a leader. The log learns of the new
+store once it is durable. A copy is deleted when its laggard has it or is gone for good, or this node stops leading.
 """
 
 from __future__ import annotations
@@ -19,12 +17,12 @@ from nodes.core.transfer import ASK_TICKS, NOT_BEGUN, AskStore, Chunk, ChunkTake
 from nodes.errors import ReplicaStopped
 from nodes.replicas.interfaces import Replica
 
-FORGOTTEN_TICKS = 4 * ASK_TICKS  # who has not asked for a store for so long needs none
-REST_TICKS = 40  # after a copy was taken, before another is thought of: the laggard has yet to say so in the log
+FORGOTTEN_TICKS = 4 * ASK_TICKS  # a peer that has not asked for a store for this long no longer needs one
+REST_TICKS = 40  # the pause between two copies for a peer, in which the log learns that the peer has caught up
 
 
 class _Outgoing:
-    """One copy on its way to one peer."""
+    """Tracks a copy that is being sent to one peer."""
 
     def __init__(self, sending: Sending, copy: Copy, epoch: int, slot: int) -> None:
         self.sending = sending
@@ -34,18 +32,18 @@ class _Outgoing:
 
 
 class Transfer:
-    """`numbers` names transfers, unique over the lives of this node."""
+    """Transfers are numbered after `first_number`, which makes the numbers unique across restarts."""
 
     def __init__(self, group: Replica, stores: Stores, first_number: int) -> None:
         self.group = group
         self.stores = stores
-        self.installed = 0  # copies taken over
+        self.installed = 0  # counts the installed copies
         self._number = first_number
         self._copying: set[int] = set()
         self._outgoing: dict[int, _Outgoing] = {}
         self._rest_until: dict[int, int] = {}
-        self._slots: dict[int, int] = {}  # of the last copy for each peer
-        self._asking: dict[int, tuple[int, int]] = {}  # who has lost its store -> the slot it needs, when it asked
+        self._slots: dict[int, int] = {}  # the applied slot of each peer's last copy
+        self._asking: dict[int, tuple[int, int]] = {}  # peer without a store -> (slot it needs, tick it asked)
         self._receiving: Receiving | None = None
         self._incoming: Incoming | None = None
         self._is_sealing = False
@@ -62,19 +60,19 @@ class Transfer:
         for peer in [peer for peer, out in self._outgoing.items() if not self._is_wanted(peer, out, laggards)]:
             self._outgoing.pop(peer).copy.close()
         for peer in laggards:
-            if not self._is_at_it(peer):
+            if not self._is_busy_with(peer):
                 self._begin(peer)
         for peer, out in self._outgoing.items():
             out.sending.tick()
             self._send_due(peer, out)
 
     def oldest_slot(self) -> int | None:
-        """The log is still needed behind this slot, by those who get a copy, or have just got one."""
-        slots = [slot for peer, slot in self._slots.items() if self._is_at_it(peer)]
+        """Returns the slot after which the log is still needed by peers that are getting a copy or just got one."""
+        slots = [slot for peer, slot in self._slots.items() if self._is_busy_with(peer)]
         return min(slots, default=None)
 
     def lacks_store(self, peer: int) -> bool:
-        """Has it said so lately?"""
+        """Returns whether `peer` has asked for a store recently."""
         return peer in self._asking and self.group.now - self._asking[peer][1] < FORGOTTEN_TICKS
 
     def _laggards(self) -> list[int]:
@@ -82,7 +80,7 @@ class Transfer:
             return []
         return list(dict.fromkeys([*self.group.log.laggards(), *filter(self.lacks_store, self._asking)]))
 
-    def _is_at_it(self, peer: int) -> bool:
+    def _is_busy_with(self, peer: int) -> bool:
         resting = self._rest_until.get(peer, 0) > self.group.now
         return self.group.log.leads and (peer in self._copying or peer in self._outgoing or resting)
 
@@ -97,7 +95,7 @@ class Transfer:
         if self.lacks_store(peer) and store.applied < self._asking[peer][0]:
             group.flush()
             if group.stopped or store.applied < self._asking[peer][0]:
-                return  # its log does not go on from here
+                return  # this store would leave a gap before the peer's log
         epoch, slot = group.log.epoch, store.applied
         self._copying.add(peer)
         self._slots[peer] = slot
@@ -107,7 +105,7 @@ class Transfer:
             if copy is None:
                 group.driver.log.error("the store of %s could not be copied for n%d: %s", group.group, peer, error)
                 self._rest_until[peer] = group.now + REST_TICKS
-                group.heed(store, error)
+                group.fail_if_damaged(store, error)
             elif not self._is_led_in(epoch) or peer not in self._laggards():
                 copy.close()
             else:
@@ -139,7 +137,7 @@ class Transfer:
             self._send_due(peer, out)
 
     def close(self) -> None:
-        """The replica is given up."""
+        """Discards all copies in transit, because the replica is shutting down."""
         for out in self._outgoing.values():
             out.copy.close()
         self._outgoing.clear()
@@ -156,13 +154,13 @@ class Transfer:
         elif self._is_of_use(message.slot):
             try:
                 self._on_chunk(sender, message)
-            except OSError as error:  # no room, or no descriptor: its sender begins anew when it hears nothing
+            except OSError as error:  # out of disk space or descriptors; the sender starts over after a timeout
                 self._drop_incoming(error)
         else:
             self._answer(sender, message.number, message.size)
 
     def _is_of_use(self, slot: int) -> bool:
-        """Would a store at that slot bring this replica on?"""
+        """Returns whether this replica could install a store at `slot`, and would advance by it."""
         group = self.group
         return not group.log.leads and slot > group.delivered_slot and slot >= group.log.first_slot - 1
 
@@ -175,7 +173,7 @@ class Transfer:
                 self._answer(sender, message.number, NOT_BEGUN)
                 return
             receiving = self._start(sender, message)
-        assert self._incoming is not None, "what is received is written somewhere"
+        assert self._incoming is not None, "a running transfer must have an incoming file"
         if receiving.takes(message):
             self._incoming.write(message.offset, message.data)
         if not receiving.is_complete:
@@ -184,7 +182,7 @@ class Transfer:
             self._seal(receiving, self._incoming)
 
     def _drop_incoming(self, error: OSError) -> None:
-        self.group.driver.log.error("a copy of %s could not be kept: %s", self.group.group, error)
+        self.group.driver.log.error("a copy of %s could not be saved: %s", self.group.group, error)
         if self._incoming is not None:
             self._incoming.discard()
         self._receiving = self._incoming = None
@@ -204,7 +202,7 @@ class Transfer:
             self._receiving = self._incoming = None
             group = self.group
             if error is not None:
-                group.driver.log.error("a copy of %s could not be kept: %s", group.group, error)
+                group.driver.log.error("a copy of %s could not be saved: %s", group.group, error)
             if error is not None or group.stopped or not self._is_of_use(receiving.slot):
                 incoming.discard()
             else:
@@ -216,10 +214,10 @@ class Transfer:
     def _install(self, incoming: Incoming, epoch: int) -> None:
         try:
             self._exchange(incoming.install(), epoch)
-        except ReplicaStopped as error:  # it was damaged on its way to the disk, and is the group's store now
+        except ReplicaStopped as error:  # the copy was damaged on its way to the disk, and is already the group's store
             self.group.fail(error)
-        except (StoreBlocked, OSError) as error:  # the leader sends another one
-            self.group.driver.log.error("a copy of %s could not be taken over: %s", self.group.group, error)
+        except (StoreBlocked, OSError) as error:  # the leader will send another copy
+            self.group.driver.log.error("a copy of %s could not be installed: %s", self.group.group, error)
             incoming.discard()
 
     def _exchange(self, store: Store, epoch: int) -> None:

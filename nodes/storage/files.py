@@ -1,4 +1,4 @@
-"""The calls to the operating system that a journal makes."""
+"""Wraps the journal's system calls, so that tests and the simulator can replace them."""
 
 from __future__ import annotations
 
@@ -10,17 +10,16 @@ from pathlib import Path
 
 
 class Files:
-    """The calls to the operating system that the journal makes; tests and the simulator give others. All that touch
-    the disk may raise OSError."""
+    """Every method that touches the disk may raise OSError."""
 
     def start(self, run: Callable[[], None]) -> threading.Thread:
-        """The thread that writes: `run` is all that it does."""
+        """Starts the writer thread."""
         thread = threading.Thread(target=run, name="journal", daemon=True)
         thread.start()
         return thread
 
     def lock(self, directory: Path) -> int:
-        """Create the directory if need be and hold it alone; `close` the result. BlockingIOError: another does."""
+        """Creates and locks the directory. Returns a descriptor to `close`, or raises BlockingIOError if it is held."""
         if not directory.is_dir():
             directory.mkdir(parents=True)
             self.sync_directory(directory.parent)
@@ -39,11 +38,11 @@ class Files:
         return path.read_bytes()
 
     def open(self, path: Path) -> int:
-        """For writing; created empty if it is not there."""
+        """Opens a file for writing, and creates it if necessary."""
         return os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def write(self, fd: int, data: bytes, offset: int) -> None:
-        """All of `data`, at `offset`."""
+        """Writes all of `data` at `offset`."""
         rest = memoryview(data)
         while rest:
             written = os.pwrite(fd, rest, offset)

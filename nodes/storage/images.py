@@ -1,11 +1,10 @@
-"""From the changes that a statement made to the row images that the log carries (docs/architecture/4-engine.md).
+"""Turns the changes that statements made into row images for the log (docs/architecture/4-engine.md).
 
-A change is what the pre-update hook reports: (physical table, old row or None, new row or None), rows with `_ts` first,
-in the order in which they were made. Many changes to one row become one image: the committed version that it came
-from, and what is left in the end.
+SQLite's pre-update hook reports each change, in order, as (physical table, old row or None, new row or None). Rows
+begin with `_ts`. All changes to one row become one image, which holds the committed version and the final row.
 
-*Invariants*: each committed version touched is named by exactly one image; rows that this evaluation wrote (`_ts` 0)
-are never named as versions; a row that came and went leaves nothing; images stand in the order of first touch.
+*Invariants*: exactly one image names each changed version. A row that this evaluation wrote (`_ts` 0) is never named as
+a version. A row that was inserted and deleted again has no image. Images are ordered by their first change.
 """
 
 from __future__ import annotations
@@ -23,15 +22,15 @@ Change = tuple[str, Row | None, Row | None]
 def net_images(
     changes: Sequence[Change], layouts: Mapping[str, Layout], tables: Mapping[int, Layout], earlier: Sequence[Image]
 ) -> list[Image]:
-    """The net images of what `earlier` says and then `changes`; `layouts` by physical name, `tables` by id."""
+    """Returns the net images of `earlier` followed by `changes`. `layouts` is keyed by name, and `tables` by id."""
     if not changes:
         return list(earlier)
     if len(changes) == 1 and not earlier:
         name, old, new = changes[0]
         return [_image(layouts[name], old, new)]
     images: list[Image] = [Image(image.table, image.old_key, image.old_ts, image.row) for image in earlier]
-    live: dict[tuple[str, Row], Image] = {}  # rows this evaluation wrote, by where they are now
-    gone: dict[tuple[str, Row], Image] = {}  # committed versions it deleted, by where they were
+    live: dict[tuple[str, Row], Image] = {}  # rows that this evaluation wrote, by their current key
+    gone: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key
     for before in images:
         name = tables[before.table].table.physical
         if before.row is not None:
@@ -59,9 +58,9 @@ def net_images(
 
 
 def _image(layout: Layout, old: Row | None, new: Row | None) -> Image:
-    """The image of one change to a row that nothing has touched before."""
+    """Returns the image of the first change to a row."""
     row = None if new is None else list(new[1:])
     if old is None:
         return Image(layout.table.id, None, 0, row)
-    assert old[0] > 0, "a row written by this evaluation is no version"
+    assert old[0] > 0, "a row written by this evaluation is not a committed version"
     return Image(layout.table.id, list(layout.stored_key_of(old)), old[0], row)

@@ -1,26 +1,20 @@
-"""The journal: makes records durable, one batch and one sync at a time, for all groups of a node.
+"""The journal makes the records of all groups on a node durable (docs/architecture/2-wire-and-journal.md).
 
-The caller appends records to the batch that gathers and submits it. A thread of its own writes and syncs what was
-submitted; meanwhile the next batch gathers (group commit). `segments.py` says how the batches lie on disk.
+The caller appends records to a batch and submits it. A writer thread writes and syncs it while the next batch fills
+(group commit). segments.py defines the file format. The journal does not interpret records.
 
-*Invariants*: a batch is written only after the sync of the one before it returned; `on_durable(ticket)` is called only
-after the sync of everything that the ticket covers; after a failed sync nothing is written again, because the kernel
-may have dropped the pages that it could not write and a second sync would succeed without them. For the same reason the
-last batch is written and synced afresh at start: the process that wrote it may have ended before its sync.
+*Invariants*: a batch is written only after the previous one is synced. `on_durable(ticket)` is called only when
+everything that the ticket covers is synced. Nothing is written after a failed sync, because the kernel may have dropped
+the dirty pages, and a second sync would succeed without them. For the same reason, startup rewrites and syncs the last
+batch: the previous process may have ended before its sync. A full disk or a file that cannot be opened is not fatal.
+The writer retries the same bytes at the same offset, and `trouble` explains the delay.
 
-A write that finds no room on the disk, or a file that cannot be opened, is no such failure: the same bytes are written
-again at the same place until that succeeds, and nothing is told durable meanwhile (`trouble` says why).
+The caller names the first segment that it still needs (`release`). The next segment's header records that number, and
+once it is durable the older segments are deleted. A new segment starts early if that frees several old ones, because
+startup reads them all.
 
-Whoever knows what the records mean says from which segment on they are needed (`release`). The header of the next
-segment to be begun holds that, and when it is durable the older segments go. It is begun before its time when several
-can go by that: a start reads all that is there.
-
-The older segments do not tell that the newest one is lost, with promises in it. So there is an empty file with its
-number in the name, `begun-…`, made when the segment is durable and has no batch yet.
-
-*Left out*: what a record means.
-
-See docs/architecture/2-wire-and-journal.md.
+The older segments cannot show that the newest one, and the promises in it, are lost. So an empty file `begun-N` names
+the newest segment. It is created when that segment is durable, before its first batch.
 """
 
 from __future__ import annotations
@@ -41,8 +35,8 @@ from nodes.storage.files import Files
 from nodes.storage.segments import Segment, encode_batch, encode_header, oldest_needed
 
 SEGMENT_BYTES = 64 << 20
-# Space is written with zeros ahead of its use, this much at a time. Measured on ext4, 16 kB batches: a fdatasync
-# inside the file takes 0.2-0.3 ms, one that moves its end (or fills space from posix_fallocate) 0.4-0.65 ms.
+# The file is extended with zeros in steps of this size. Measured on ext4 with 16 kB batches, an fdatasync takes 0.2-0.3
+# ms inside the file, and 0.4-0.65 ms if it moves the end or fills space from posix_fallocate.
 AHEAD_BYTES = 1 << 20
 
 MISSING = (
@@ -50,8 +44,8 @@ MISSING = (
     "system it may be in lost+found), or replace the node: docs/operations.md, 'A journal segment is missing'"
 )
 
-GONE_SEGMENTS = 2  # as soon as so many can go, a new segment is begun
-RETRY_S = 0.1  # after a write for which there was no room
+GONE_SEGMENTS = 2  # a new segment starts as soon as this many old ones can be deleted
+RETRY_S = 0.1  # the pause after a write that found the disk full
 
 _CLOSE: tuple[list[bytes], int] = ([], 0)
 
@@ -60,11 +54,11 @@ _BEGUN = re.compile(r"begun-([0-9]{12})")
 
 
 class Journal:
-    """One node's journal, in a directory that no other process may use meanwhile (Unavailable if one does).
+    """Locks its directory, and raises Unavailable if another process holds it.
 
-    `replay` comes first and is consumed to its end; then `append` and `submit`, from one thread. `on_durable(ticket)`
-    and `on_failure(error)` are called from the writer thread; after `on_failure` the process must end. `trouble`: why
-    nothing can be written for now, "" if it can.
+    The caller first consumes all of `replay`, and then calls `append` and `submit` from a single thread. The writer
+    thread calls `on_durable(ticket)` and `on_failure(error)`. After `on_failure` the process must exit. `trouble`
+    explains why writes are blocked, or is "".
     """
 
     def __init__(
@@ -89,33 +83,33 @@ class Journal:
         self._segment_bytes = segment_bytes
         self._ahead_bytes = ahead_bytes
         self._files = files or Files()
-        # Owned by the thread that calls `append` and `submit`.
+        # The thread that calls `append` and `submit` owns these.
         self._gathering: list[bytes] = []
         self._ticket = 0
-        # What passes from that thread to the writer: records and the ticket that covers them; ticket 0 closes.
+        # This queue passes (records, ticket) to the writer. Ticket 0 stops the writer.
         self._submitted: queue.SimpleQueue[tuple[list[bytes], int]] = queue.SimpleQueue()
-        # Owned by the writer: where the next batch goes.
+        # The writer owns these. They give the position of the next batch.
         self._number = 0
         self._oldest = 1  # the first segment on the disk
-        self._needed = 1  # the first that must stay
+        self._needed = 1  # the first segment that must be kept
         self._sequence = 0
         self._fd = -1
         self._end = 0
-        self._written = 0  # up to here the file is written, with batches or with zeros
-        self._is_begun = False  # a part of the next batch may stand at the end
+        self._written = 0  # batches or zeros fill the file up to this offset
+        self._is_begun = False  # part of the next batch may already be in the file
         self._is_closing = threading.Event()
         self._writer: threading.Thread | None = None
-        self._lock_fd = self._hold()
+        self._lock_fd = self._lock_directory()
 
     def replay(self) -> Iterator[bytes]:
-        """All records, oldest first. A torn last batch is cut; Corrupt when anything else is not as it was written."""
+        """Yields all records, oldest first. Truncates a torn last batch, and raises Corrupt for any other damage."""
         assert self._number == 0, "a journal is replayed once"
         numbers = self._segment_numbers()
         segment = None
         for number in numbers:
             data = self._files.read(self._path(number))
             segment = Segment(data, number, self._sequence, is_last=number == numbers[-1])
-            del data  # The segment keeps it, until the next one is read.
+            del data  # Only the segment holds the data now, until the next one is read.
             for records in segment.batches():
                 yield from records
             self._sequence = segment.next_sequence
@@ -123,18 +117,18 @@ class Journal:
         if segment is None or segment.is_blank:
             self._begin_segment(numbers[-1] if numbers else 1)
         else:
-            self._carry_on(segment)
+            self._resume(segment)
         self._remove_old(self._needed)
         self._writer = self._files.start(self._run)
 
     def append(self, records: list[bytes]) -> None:
-        """Into the batch that gathers."""
+        """Adds records to the current batch."""
         assert self._writer is not None, "the journal must be replayed before it is appended to"
         self._gathering.extend(records)
 
     def submit(self) -> int:
-        """Hand over all that was appended; returns the ticket that covers it. If nothing is new, it is the last one's
-        ticket, and `on_durable` may have been called for it already (see `durable`)."""
+        """Hands the batch to the writer and returns its ticket. For an empty batch it returns the previous ticket, for
+        which `on_durable` may already have been called (see `durable`)."""
         if not self._gathering:
             return self._ticket
         self._ticket += 1
@@ -144,21 +138,21 @@ class Journal:
 
     @property
     def ticket(self) -> int:
-        """The last that was given out."""
+        """Returns the last ticket that was issued."""
         return self._ticket
 
     @property
     def segment(self) -> int:
-        """The segment that is being written. What was submitted before it was seen here lies in it or in older ones."""
+        """Returns the current segment's number. Records submitted before it began are in it or in older segments."""
         return self._number
 
     def release(self, first: int) -> None:
-        """No record in a segment before `first` is needed any more; those that replace them are durable."""
-        assert first <= self._number, "what is still to be written is needed"
+        """Allows deleting the segments before `first`. The records that replace them must be durable."""
+        assert first <= self._number, "the current segment cannot be released"
         self._needed = max(self._needed, first)
 
     def close(self) -> None:
-        """Finish what was submitted, if there is room for it, and let go of the directory. May be called twice."""
+        """Writes the submitted batches if the disk has room, and unlocks the directory. It may be called twice."""
         self._is_closing.set()
         self._submitted.put(_CLOSE)
         if self._writer is not None:
@@ -169,7 +163,7 @@ class Journal:
         self._fd = self._lock_fd = -1
 
     def free_bytes(self) -> int:
-        """What the file system of the journal still has for us."""
+        """Returns the available space in the journal's file system."""
         return self._files.free_bytes(self._directory)
 
     def segment_sizes(self) -> list[int]:
@@ -185,20 +179,20 @@ class Journal:
         since = self._writing_since
         return time.monotonic() - since if since else 0.0
 
-    # -- at start
-    def _hold(self) -> int:
+    # -- startup
+    def _lock_directory(self) -> int:
         try:
             return self._files.lock(self._directory)
         except BlockingIOError as error:
             raise Unavailable(f"another process uses the journal in {self._directory}") from error
 
     def _segment_numbers(self) -> list[int]:
-        """The segments that are needed, all of which must be there; older ones were on their way out."""
+        """Returns the needed segments, ignoring older leftovers. Raises Corrupt if one is missing."""
         numbers = self._numbers(_NAME)
         self._needed = self._find_needed(numbers)
         self._oldest = min([*numbers, self._needed])
         last = numbers[-1] if numbers else 0
-        begun = self._numbers(_BEGUN)[-1:]  # first: without the newest one it is not known which others are needed
+        begun = self._numbers(_BEGUN)[-1:]  # checked first, because only the newest segment knows which are needed
         for number in (*begun, *range(self._needed, last + 1)):
             if number not in numbers:
                 raise Corrupt(f"journal segment {number} is missing: {self._path(number)} {MISSING}")
@@ -209,14 +203,14 @@ class Journal:
         return sorted(int(match[1]) for match in matches if match)
 
     def _find_needed(self, numbers: list[int]) -> int:
-        """As the newest segment with a whole header says."""
+        """Returns the first needed segment, according to the newest intact header."""
         for number in reversed(numbers):
             if oldest := oldest_needed(self._files.read(self._path(number))):
                 return oldest
         return 1
 
-    def _carry_on(self, segment: Segment) -> None:
-        """Go on behind the last batch. It is written again, so that its sync means something (see above)."""
+    def _resume(self, segment: Segment) -> None:
+        """Continues after the last batch, which it rewrites and syncs first (see the module docstring)."""
         self._number, self._end, self._written = segment.number, segment.end, segment.size
         self._fd = self._files.open(self._path(segment.number))
         if segment.is_torn:
@@ -237,22 +231,22 @@ class Journal:
                         return
                 self.durable = ticket
                 self._on_durable(ticket)
-        except BaseException as error:  # Whatever it was, this thread never writes again, and the node must hear of it.
+        except BaseException as error:  # After any error this thread never writes again, and the node must know.
             self._on_failure(error)
 
     def _take(self) -> tuple[list[bytes], int] | None:
-        """Wait for records, and take all that there are; None when closing and nothing is left."""
+        """Waits for records and returns all that are queued. Returns None when closing and none are left."""
         records, ticket = self._submitted.get()
         while ticket and not self._submitted.empty():
             more, newer = self._submitted.get()
             if not newer:
-                self._submitted.put(_CLOSE)  # next time
+                self._submitted.put(_CLOSE)  # the next call handles it
                 break
             records, ticket = records + more, newer
         return (records, ticket) if ticket else None
 
     def _can_write(self, records: list[bytes]) -> bool:
-        """Write the batch; False if that may succeed later."""
+        """Writes the batch. Returns False after a failure that can be retried."""
         self._writing_since = began = time.monotonic()
         try:
             self._write_batch(records)
@@ -268,7 +262,7 @@ class Journal:
         return True
 
     def _wait(self) -> bool:
-        """Before the next try; True if there will be none."""
+        """Pauses before a retry. Returns True if the journal is closing."""
         return self._is_closing.wait(RETRY_S)
 
     def _write_batch(self, records: list[bytes]) -> None:
@@ -286,21 +280,21 @@ class Journal:
         self.written_bytes += len(batch)
 
     def _wants_segment(self, size: int) -> bool:
-        """Not for a batch of which a part is written: it would stand there, damaged, before a later segment."""
+        """A partly written batch must stay in its segment, or its remains would look like damage."""
         if self._is_begun or not self._has_batches():
             return False
-        return self._end + size > self._segment_bytes or self._may_go() >= GONE_SEGMENTS
+        return self._end + size > self._segment_bytes or self._count_obsolete() >= GONE_SEGMENTS
 
-    def _may_go(self) -> int:
-        """How many segments the next header would let go."""
+    def _count_obsolete(self) -> int:
+        """Returns how many segments the next header would allow to be deleted."""
         return self._needed - self._oldest
 
     def _has_batches(self) -> bool:
         return self._end > len(encode_header(self._number, self._sequence))
 
     def _begin_segment(self, number: int) -> None:
-        """The one before it stays the current one until all of this has succeeded."""
-        needed = self._needed  # `release` may raise it at any time, and no more may go than the header says
+        """Starts a new segment. The old one stays current until the new one is durable."""
+        needed = self._needed  # `release` may raise it at any time, but deletion must match the header
         header = encode_header(number, self._sequence, needed)
         fd = self._files.open(self._path(number))
         try:
@@ -317,7 +311,7 @@ class Journal:
         self._remove_old(needed)
 
     def _note_begun(self, newest: int) -> None:
-        """That segment is durable, and a start that does not find it must not go on without it."""
+        """Records that this segment is durable, so that a later start notices if it is missing."""
         known = self._numbers(_BEGUN)
         if known == [newest]:
             return
@@ -328,7 +322,7 @@ class Journal:
         self._sync(self._files.sync_directory, self._directory)
 
     def _remove_old(self, needed: int) -> None:
-        """The newest header says durably that those before `needed` are not."""
+        """Deletes the segments before `needed`. The newest header must already record that number durably."""
         if self._oldest < needed:
             while self._oldest < needed:
                 if self._path(self._oldest).name in self._files.names(self._directory):
@@ -337,8 +331,7 @@ class Journal:
             self._files.sync_directory(self._directory)
 
     def _write(self, fd: int, data: bytes, start: int, written: int) -> int:
-        """If it goes past what is `written` of the file, zeros are written along, up to a full step. Returns how far it
-        is written then."""
+        """Writes `data`, padded with zeros to a full step if it passes `written`. Returns the new `written`."""
         end = start + len(data)
         if end > written:
             written = -(-end // self._ahead_bytes) * self._ahead_bytes

@@ -1,7 +1,7 @@
-"""Rows of several shards become the one result that one database would have given (docs/architecture/8-sql.md).
+"""Merges the rows of several shards into the result that a single database would give (docs/architecture/8-sql.md).
 
-What remains of a query after pushdown runs in an in-memory database of the shards' own kind. One shard's rows, and
-rows whose order says nothing, are only joined.
+The part of a query that was not pushed down runs in an in-memory SQLite database. Rows from a single shard, and rows
+whose order does not matter, are only concatenated.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ _local = threading.local()
 
 
 def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> list[Result]:
-    """From the rows of each part's fragments. StoreError for the first statement that cannot be answered, or has not as
-    many rows as were expected."""
+    """Returns each statement's result from the shards' rows. Raises StoreError for the first statement that fails or
+    misses its `expect_rows`."""
     found: list[dict[int, ShardRows]] = [{} for _ in bounds]
     remaining = {shard: iter(shard_rows) for shard, shard_rows in rows.items()}
     results = []
@@ -40,7 +40,7 @@ def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> lis
             raise
         except TakesLong:
             raise
-        except Exception as error:  # Whatever values do to it.
+        except Exception as error:  # Users' values can cause any error here.
             raise fault(error) from error
     return results
 
@@ -52,8 +52,7 @@ def _expected(bound: Bound, result: Result) -> Result:
 
 
 def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
-    """The result of a bound statement from the answers of all its fragments; StoreError for what the rest of the
-    query does wrong, and for a result over the bounds."""
+    """Merges one statement's fragments. Raises StoreError if the remaining query fails or its result is too large."""
     if bound.kind == "ddl":
         return Result()
     plan = bound.merge
@@ -73,7 +72,7 @@ def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
 
 
 def _given(row: list[Value], give: Sequence[tuple[int, Callable[[Value], Value]]]) -> list[Value]:
-    """The row in the client's form. A new one: the shard's own may be kept where it came from."""
+    """Converts a row for the client. Works on a copy, because the shard may still hold the original."""
     row = list(row)
     for position, to_client in give:
         if row[position] is not None:

@@ -1,11 +1,11 @@
-"""The space that a node keeps on its disk for the time when others have filled it.
+"""Keeps some disk space in reserve for the time when other programs fill the disk.
 
-A node refuses writes while its disk is nearly full. But elections, the outcomes of what is prepared, the oracle and the
-compaction that makes room go on, and what was written last must still reach the stores before anybody can read it. All
-that needs a little space. So a file of that size lies beside the journal, and it goes when almost nothing else is left.
+A node refuses writes while its disk is nearly full. But it still needs a little space for elections, outcomes of
+prepared transactions, the oracle and compaction, and for flushing recent writes so that they can be read. So it keeps a
+placeholder file next to the journal, and deletes it when almost no other space is left.
 
-*Invariant*: space that the nodes of one disk give back so does not look like room for new writes, for up to five nodes.
-*Left out*: quotas, and disks that are read-only: whoever writes meets them (`Journal.trouble`, `Store.trouble`).
+*Invariant*: even if five nodes on one disk release their reserves, the freed space does not admit new writes.
+*Left out*: quotas and other write errors, which the writer detects (`Journal.trouble`, `Store.trouble`).
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from contextlib import suppress
 from pathlib import Path
 
 LOW_BYTES = 512 << 20
-LOW_PART = 4  # of a small disk: a node refuses writes when less than a fourth is free
+LOW_PART = 4  # on a small disk, a node refuses writes when less than a quarter is free
 RESERVE_BYTES = 32 << 20
-RESERVE_PART = 8  # of what counts as low
+RESERVE_PART = 8  # the reserve is at most an eighth of the low-space threshold
 
 MIB = 1 << 20
 
 
 class Reserve:
-    """Of one node, whose start may need it already."""
+    """Checks the disk on construction, because the node may need the reserve in order to start."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -32,7 +32,7 @@ class Reserve:
         self.look()
 
     def look(self) -> str:
-        """Why nothing new may be written, "" if there is room. Gives the reserve back, or takes it anew."""
+        """Releases or restores the reserve as needed. Returns why new writes are refused, or "" if there is room."""
         disk = os.statvfs(self._directory)
         if disk.f_flag & os.ST_RDONLY:
             return f"the disk of {self._directory} is read-only"
@@ -41,24 +41,24 @@ class Reserve:
         reserve = min(RESERVE_BYTES, low // RESERVE_PART)
         is_held = self._file.exists()
         if is_held and free < reserve:
-            self._give()
+            self._release()
         elif not is_held and free >= low + reserve:
-            self._take(reserve)
+            self._allocate(reserve)
         least = low if is_held else low + reserve
-        again = least + reserve  # more than that: compaction alone must not end it for a moment
+        again = least + reserve  # the margin keeps a compaction from lifting the refusal for just a moment
         self._is_low = free < (again if self._is_low else least)
         if not self._is_low:
             return ""
         words = f"the disk of {self._directory} has {free / MIB:,.0f} MiB free"
         return f"{words}; make room there: from {again / MIB:,.0f} MiB on, the node takes writes again"
 
-    def _take(self, size: int) -> None:
+    def _allocate(self, size: int) -> None:
         try:
             with self._file.open("wb") as file:
                 os.posix_fallocate(file.fileno(), 0, size)
-        except OSError:  # others were quicker
-            self._give()
+        except OSError:  # another process took the space first
+            self._release()
 
-    def _give(self) -> None:
+    def _release(self) -> None:
         with suppress(OSError):
             self._file.unlink()

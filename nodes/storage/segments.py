@@ -1,18 +1,17 @@
-"""How a journal lies on disk: segments of batches of records, and what a reader makes of a damaged one.
+"""Defines the journal's file format, and distinguishes a torn write from damage.
 
     segment = header, batches, zeros   header = magic 8 | format 4 | segment 8 | first sequence 8 | oldest 8 | crc32c 4
     batch   = mark 4 | crc32c 4 | length 4 | sequence 8 | segment 8 | payload    payload = MessagePack list of bins
 
-All numbers are big-endian. A batch's CRC covers everything behind it in header and payload. Sequence numbers count
-the batches of the whole journal from 1, so a lost segment or batch leaves a gap; `oldest` is the first segment that was
-still needed when this one was begun, so a lost first one is missed too. Behind the last batch stand zeros:
-the space is written ahead, because a sync that need not move the end of the file takes half the time.
+All numbers are big-endian. A batch's CRC covers the rest of its header and its payload. Sequence numbers count all
+batches of the journal from 1, so a lost segment or batch leaves a gap. `oldest` is the first segment that was still
+needed when this one began, so the loss of the first segment is detected too. Zeros follow the last batch, because a
+sync that does not extend the file takes half the time.
 
-*Invariants*: a batch is written only when all before it are synced, and a segment only when the one before it is
-complete; so only the very last batch can be torn. Bytes that are no batch, with nothing valid behind them in the last
-segment, are that torn batch: they are cut. Anything else that is not as written is `Corrupt`.
-
-*Left out*: which records mean what (the driver knows), and files, threads and syncs (`journal.py`).
+*Invariants*: a batch is written only when all earlier ones are synced, and a segment only when the previous one is
+complete. So only the very last batch can be torn. Invalid bytes in the last segment with no valid batch after them are
+that torn batch, and are truncated. Any other deviation raises `Corrupt`.
+*Left out*: files, threads and syncs (journal.py). See docs/architecture/2-wire-and-journal.md.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ FORMAT = 2
 _MAGIC = b"txstjrnl"
 _MARK = b"\xd7btc"
 _HEADER = struct.Struct(">8sIQQQ")
-_BATCH = struct.Struct(">IQQ")  # what the CRC covers of a batch's header
+_BATCH = struct.Struct(">IQQ")  # the part of a batch's header that the CRC covers
 _CRC = struct.Struct(">I")
 _HEADER_BYTES = _HEADER.size + _CRC.size
 _PREFIX_BYTES = len(_MARK) + _CRC.size
@@ -41,14 +40,13 @@ _decoder = msgspec.msgpack.Decoder(list[bytes])
 
 
 def encode_header(number: int, first_sequence: int, oldest: int = 1) -> bytes:
-    """The first bytes of segment `number`, whose first batch will be `first_sequence`; no segment before `oldest` is
-    needed any more."""
+    """Returns the header of segment `number`. `oldest` is the first segment that is still needed."""
     header = _HEADER.pack(_MAGIC, FORMAT, number, first_sequence, oldest)
     return header + _CRC.pack(google_crc32c.value(header))
 
 
 def oldest_needed(data: bytes) -> int:
-    """What the header of a segment says; 0 when it has none that is whole."""
+    """Returns the `oldest` field of a segment's header, or 0 if the header is not intact."""
     header = data[: _HEADER.size]
     if len(data) < _HEADER_BYTES or _CRC.pack(google_crc32c.value(header)) != data[_HEADER.size : _HEADER_BYTES]:
         return 0
@@ -56,7 +54,7 @@ def oldest_needed(data: bytes) -> int:
 
 
 def encode_batch(records: list[bytes], sequence: int, number: int) -> bytes:
-    """One batch as it is written to segment `number`."""
+    """Encodes one batch for segment `number`."""
     payload = _encoder.encode(records)
     head = _BATCH.pack(len(payload), sequence, number)
     crc = google_crc32c.extend(google_crc32c.value(head), payload)
@@ -64,11 +62,10 @@ def encode_batch(records: list[bytes], sequence: int, number: int) -> bytes:
 
 
 class Segment:
-    """Reads one segment: iterate `batches()` to its end, then `end`, `next_sequence` and the rest are known.
+    """Reads one segment. `end`, `next_sequence` and `is_torn` are valid once `batches()` is exhausted.
 
-    `number` and `first_sequence` are what the header must say (0: whatever it says, for the oldest segment is not told
-    by one before it); `is_last`: no segment follows, so a torn end is cut.
-    Raises Corrupt, from the constructor or the iteration.
+    The header must match `number` and `first_sequence` (0 accepts any, because the oldest segment has no predecessor).
+    A torn end is allowed only with `is_last`. Both the constructor and the iteration may raise Corrupt.
     """
 
     def __init__(self, data: bytes, number: int, first_sequence: int, is_last: bool) -> None:
@@ -76,15 +73,15 @@ class Segment:
         self.next_sequence = first_sequence
         self.size = len(data)
         self.end = _HEADER_BYTES  # where the next batch goes
-        self.last_start = 0  # where the last thing written begins: the last batch, or the header
-        self.is_torn = False  # there are bytes behind `end` that must be cut
+        self.last_start = 0  # the offset of the last batch, or of the header if there is none
+        self.is_torn = False  # the bytes after `end` must be truncated
         self.is_blank = False  # not even the header was finished
         self._data = data
         self._is_last = is_last
         self._check_header()
 
     def batches(self) -> Iterator[list[bytes]]:
-        """The records of each batch, oldest first."""
+        """Yields the records of each batch, oldest first."""
         while not self.is_blank:
             length = self._valid_length(self.end, self.next_sequence)
             if length < 0:
@@ -95,7 +92,7 @@ class Segment:
         self._judge_rest()
 
     def last_written(self) -> bytes:
-        """The bytes of the last thing written, the only ones that may not be synced."""
+        """Returns the last batch or the header. Only these bytes may be unsynced."""
         return self._data[self.last_start : self.end]
 
     def _decode(self, body: memoryview) -> list[bytes]:
@@ -116,14 +113,14 @@ class Segment:
         self.is_blank, self.end = True, 0
 
     def _has_header(self) -> bool:
-        """Is it whole and as expected? An unknown first sequence is then known."""
+        """Returns whether the header is intact and as expected. Adopts its first sequence if that was unknown."""
         oldest = oldest_needed(self._data)
         if oldest and not self.next_sequence:
             self.next_sequence = int(_HEADER.unpack_from(self._data)[3])
         return self._data[:_HEADER_BYTES] == encode_header(self.number, self.next_sequence, oldest)
 
     def _check_fields(self, header: bytes, is_torn: bool) -> None:
-        """Name what is wrong with a header that can be read. One that a crash tore may say anything."""
+        """Raises a specific error for a readable but wrong header. A torn header may contain anything."""
         _, format_number, number, first_sequence, _ = _HEADER.unpack(header)
         is_whole = _CRC.pack(google_crc32c.value(header)) == self._data[_HEADER.size : _HEADER_BYTES]
         if format_number not in (0, FORMAT) and (is_whole or not is_torn):
@@ -132,23 +129,23 @@ class Segment:
         if is_whole:
             raise self._corrupt(
                 f"its header says segment {number} from batch {first_sequence}, "
-                f"expected is segment {self.number} from batch {self.next_sequence}"
+                f"but it should say segment {self.number} from batch {self.next_sequence}"
             )
 
     def _valid_length(self, start: int, sequence: int) -> int:
-        """The length of the batch at `start` with its header, -1 if none is there. Another sequence is Corrupt."""
+        """Returns the full length of the batch at `start`, or -1. Raises Corrupt if it has another sequence number."""
         found = self._sequence_at(start)
         if found < 0:
             return -1
         if found != sequence:
-            raise self._corrupt(f"batch {found} stands at byte {start}, where batch {sequence} belongs")
+            raise self._corrupt(f"batch {found} is at byte {start}, where batch {sequence} belongs")
         return self._length_at(start)
 
     def _length_at(self, start: int) -> int:
         return _OVERHEAD_BYTES + int(_CRC.unpack_from(self._data, start + _PREFIX_BYTES)[0])
 
     def _sequence_at(self, start: int) -> int:
-        """The sequence number of the valid batch at `start`, -1 if there is none."""
+        """Returns the sequence number of the valid batch at `start`, or -1."""
         data, head_at = self._data, start + _PREFIX_BYTES
         if not data.startswith(_MARK, start) or len(data) < start + _OVERHEAD_BYTES:
             return -1
@@ -160,7 +157,7 @@ class Segment:
         return int(sequence) if google_crc32c.value(data[head_at:stop]) == crc else -1
 
     def _judge_rest(self) -> None:
-        """What stands behind the last batch: zeros, a torn batch, or damage."""
+        """Classifies the bytes after the last batch as zeros, a torn batch, or damage."""
         if not _is_anything_in(self._data, self.end):
             return
         if not self._is_last:
@@ -179,5 +176,5 @@ class Segment:
 
 
 def _is_anything_in(data: bytes, start: int) -> bool:
-    """Is any byte from `start` on not zero?"""
+    """Returns whether any byte from `start` on is nonzero."""
     return data.count(0, start) != max(0, len(data) - start)

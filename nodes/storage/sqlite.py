@@ -1,16 +1,15 @@
-"""The embedded engine: one SQLite database per shard replica, through apsw (docs/architecture/4-engine.md).
+"""Implements `Engine` with one SQLite database per shard replica, through apsw (docs/architecture/4-engine.md).
 
-One connection applies and evaluates, so that its page cache stays warm; snapshot reads of a file have another one.
-What does not fit its budget runs in a helper process, on a view of the same file (`sqlite_view.py`).
+One connection both applies and evaluates, so its page cache stays warm. A second one serves snapshot reads of a file.
+Statements that exceed their budget run in a helper process, on a view of the same file (sqlite_view.py).
 
-Evaluations share a local transaction that never commits, each within a savepoint of its own: it begins with the first
-one after an apply and ends before the next. So the pages they look at stay in the cache. (Measured: an UPDATE by key
-takes 3 us so, and 9 in a transaction of its own.) But pages that were gone back to count as changed, and when the cache
-is full of them SQLite writes them out at every step, with a sync; and after a change of the schema it prepares every
-text anew. So it ends early, too: with a definition, and before many rows were changed. (A savepoint must go, too: going
-back to one that stays writes every page again that was changed since it was made, 20 us.)
+All evaluations between two applies share one local transaction that never commits, which keeps their pages cached.
+(Measured: an UPDATE by key takes 3 us this way, and 9 us in its own transaction.) That transaction also ends after DDL,
+which makes SQLite prepare every statement again, and after CHANGES_TOGETHER rows: rolled-back pages count as dirty, and
+once they fill the cache SQLite writes and syncs at every step. Each evaluation releases its own savepoint, because
+rolling back to a lasting savepoint rewrites every page changed since its creation (20 us).
 
-*Invariants*: see `nodes/core/engine.py` and `sqlite_store.py`. Every evaluation is rolled back.
+*Invariants*: every evaluation is rolled back. See also nodes/core/engine.py and sqlite_store.py.
 *Left out*: secondary indexes.
 """
 
@@ -54,21 +53,20 @@ _OUTCOME = {home: f"SELECT record FROM {table} WHERE txn = ?" for home, table in
 
 
 READS_SCHEMA = "SELECT horizon FROM engine_marks"
-"""After a change of the schema a connection parses all of it with its next statement. That takes long if there are wide
-tables, so this one comes before a budget of time begins: what is interrupted would have to be parsed again."""
+"""After a schema change, a connection's next statement parses the whole schema, which is slow with wide tables. This
+statement runs before a time budget starts, because an interrupted parse would have to start over."""
 
 
 class SqliteEngine(SqliteStore):
-    """An Engine over one SQLite file, or in memory (`path` None), where reads share the one connection.
+    """Keeps a shard in one SQLite file, or in memory if `path` is None. Raises Corrupt for a file of another format.
 
-    `clock` gives seconds for the budget of evaluations: CPU time, for a busy machine is no statement's fault.
-    Corrupt if the file is not this engine's.
+    `clock` measures evaluation budgets in seconds. It uses CPU time, so a busy machine does not count against them.
     """
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
         self._reader: SqliteConnection | None = None  # opened by the first read
         self._changes: list[Change] = []
-        self._touched = 0  # rows, since the local transaction of evaluations began
+        self._touched = 0  # rows changed in the evaluations' current local transaction
         super().__init__(path, sqlite_tables.DDL + _ENGINE_TABLES, clock)
 
     def _load(self) -> None:
@@ -78,7 +76,7 @@ class SqliteEngine(SqliteStore):
         self._marks = Marks(late, home, horizon, self._largest_ts)
         self._committed = self._marks
 
-    # -- what is known
+    # -- catalog
     @property
     def catalog_version(self) -> int:
         return self._tables.version
@@ -122,7 +120,7 @@ class SqliteEngine(SqliteStore):
             raise self._fail(error) from error
 
     def define(self, ddl: Ddl, commit_ts: int) -> None:
-        """ReplicaStopped if it does not fit the tables that are there or SQLite refuses the definition."""
+        """Raises ReplicaStopped if the DDL does not match the existing tables or SQLite refuses it."""
         assert self._applying, "tables are defined between begin and commit"
         try:
             self._tables.define(ddl, commit_ts)
@@ -130,18 +128,17 @@ class SqliteEngine(SqliteStore):
             raise self._fail(error) from error
 
     def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None:
-        """Keep or replace the records."""
         self._many("INSERT OR REPLACE INTO engine_prepared VALUES (?, ?)", records)
 
     def drop_prepared(self, txns: Iterable[bytes]) -> None:
         self._many("DELETE FROM engine_prepared WHERE txn = ?", ((txn,) for txn in txns))
 
     def prepared(self) -> Iterator[tuple[bytes, bytes]]:
-        """All prepared transactions, in the order of their ids."""
+        """Yields all prepared transactions, ordered by id."""
         return iter(self._main.read("SELECT txn, record FROM engine_prepared ORDER BY txn"))
 
     def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], at_home: bool) -> None:
-        """Keep or replace the records: which outcome is the first is the state machine's to know."""
+        """Replaces existing records. The state machine ensures that only the first outcome counts."""
         self._many(_PUT_OUTCOME[at_home], records)
 
     def outcome(self, txn: bytes, at_home: bool) -> bytes | None:
@@ -171,7 +168,7 @@ class SqliteEngine(SqliteStore):
 
     # -- forget
     def forget(self, most: int) -> bool:
-        """See Engine. What goes lies below the marks, so nothing can show at which moment it goes."""
+        """Deletes only data below the marks, so no reader can observe when that happens."""
         assert not self._applying, "nothing is forgotten between begin and commit"
         left = most
         try:
@@ -194,7 +191,7 @@ class SqliteEngine(SqliteStore):
             raise self._fail(error) from error
 
     def _forgotten(self) -> Iterator[tuple[str, bytes]]:
-        """Statements that remove something; their parameters are a bound and a count."""
+        """Yields each DELETE for expired outcomes with its id bound. Its second parameter is a row limit."""
         marks = self._marks
         for at_home, table in _OUTCOMES.items():
             oldest_kept = (marks.home if at_home else marks.late) + 1  # ids begin with their time
@@ -205,7 +202,7 @@ class SqliteEngine(SqliteStore):
     def evaluate(
         self, fragments: Sequence[Fragment], earlier: Sequence[Image] = (), budget_ms: float = 0
     ) -> Evaluation:
-        """See Evaluator. ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent."""
+        """Raises ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent."""
         assert not self._applying, "nothing is evaluated between begin and commit"
         main, changes = self._main, self._changes
         statement, rows = -1, []
@@ -225,7 +222,7 @@ class SqliteEngine(SqliteStore):
                 rows.append(self._run(fragment))
             return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, earlier))
         except BROKEN as error:
-            self.rollback()  # what else can be gone back to is not certain
+            self.rollback()  # the savepoint may no longer exist
             raise failure(error, self.path) from error
         except FAULTS as error:
             return Evaluation([], [], describe(error, self._tables.by_name, statement))
@@ -238,7 +235,7 @@ class SqliteEngine(SqliteStore):
             self._end_evaluation()
 
     def _lay_out(self, fragments: Sequence[Fragment]) -> None:
-        """Rows may come to these tables soon. In a local transaction of its own, for it says nothing of the log."""
+        """Creates the SQLite tables that the fragments need. This applies no entry, so it commits on its own."""
         if missing := self._tables.not_laid_out(fragments):
             self._roll_back()
             self._main.execute("BEGIN IMMEDIATE")
@@ -247,7 +244,7 @@ class SqliteEngine(SqliteStore):
             self._tables.keep()
 
     def _end_evaluation(self) -> None:
-        """As if it had not been. Some errors have ended the whole local transaction already."""
+        """Undoes the evaluation. Some errors have already rolled back the whole local transaction."""
         if self._touched >= CHANGES_TOGETHER:
             self._roll_back()
         elif self._main.db.in_transaction:
@@ -257,9 +254,9 @@ class SqliteEngine(SqliteStore):
         self._changes.append((change.table_name, change.old, change.new))
 
     def _run(self, fragment: Fragment) -> ShardRows:
-        """One fragment inside the evaluation; FAULTS for what it does wrong."""
+        """Runs one fragment of an evaluation. Raises one of FAULTS if the statement fails."""
         if fragment.ddl is not None:
-            self._main.db.preupdate_hook(None)  # SQLite's own tables give no images
+            self._main.db.preupdate_hook(None)  # changes to SQLite's own tables must not become images
             if self._tables.attempt(fragment.ddl):
                 self._touched = CHANGES_TOGETHER
             self._main.db.preupdate_hook(self._on_change)
@@ -278,10 +275,10 @@ class SqliteEngine(SqliteStore):
 
     # -- read
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
-        """See Evaluator; in memory it sees what is not committed yet, so it belongs outside begin and commit there."""
+        """An in-memory engine has only one connection, so it must not read between `begin` and `commit`."""
         if self.path is None:
-            assert not self._applying, "nothing is read between begin and commit in memory"
-            self._roll_back()  # the transaction of evaluations: it has this connection, too
+            assert not self._applying, "an in-memory engine cannot read between begin and commit"
+            self._roll_back()  # ends the evaluations' transaction on the shared connection
         try:
             if self._reader is None:
                 self._reader = self._main if self.path is None else open_file(self.path, self._clock, reader=True)
@@ -292,7 +289,7 @@ class SqliteEngine(SqliteStore):
             raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
 
     def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
-        """See Evaluator. On the connection of evaluations: only the simulator, which has no helpers, asks here."""
+        """Uses the main connection. Only the simulator calls this, because it has no helper processes."""
         assert not self._applying, "nothing is read between begin and commit"
         self._roll_back()
         try:
@@ -301,7 +298,7 @@ class SqliteEngine(SqliteStore):
             raise failure(error, self.path) from error
 
     def close(self) -> None:
-        """Close all connections; the last one closed checkpoints the WAL."""
+        """Closes all connections. Closing the last one checkpoints the WAL."""
         if self._reader is not None and self._reader is not self._main:
             self._reader.close()
         super().close()
@@ -314,11 +311,11 @@ def read_at(
     has: Callable[[int], bool] = lambda table: False,
     budget_ms: float = 0,
 ) -> ShardRows:
-    """The rows of a snapshot, in a local transaction. FAULTS and BROKEN as SQLite has them. `has` tells whether the
-    file certainly has SQLite tables for a table. The budget is for the user's statement alone."""
+    """Reads a snapshot in its own local transaction, and lets FAULTS and BROKEN errors through. `has` says whether a
+    table is certainly laid out in the file. The budget covers only the user's statement."""
     try:
         connection.execute("BEGIN")
-        # Within the read's own local transaction, so that no pruning comes between.
+        # The horizon is read in the same local transaction as the rows, so pruning cannot come between them.
         ((horizon,),) = connection.execute(READS_SCHEMA)
         if fragment.tables and ts < horizon:
             words = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
@@ -335,7 +332,7 @@ def read_at(
 
 
 def check_counts(fragment: Fragment, count: int, changes: Sequence[Change]) -> None:
-    """TooLarge or ExpectationFailed for an evaluated statement that changed or found `count` rows."""
+    """Raises TooLarge for too many changes, or ExpectationFailed if `count` differs from `expect_rows`."""
     if len(changes) > MOST_IMAGES:
         raise TooLarge(f"the statements change over {MOST_IMAGES} rows on one shard: split them")
     if 0 <= fragment.expect_rows != count:

@@ -1,12 +1,11 @@
-"""A connection to a replica's SQLite file, set up the one way in which this store uses it.
+"""Opens and configures all connections to a replica's SQLite file (docs/architecture/4-engine.md).
 
-Each page of a file ends with a checksum, which SQLite's own checksum VFS writes and verifies whenever it reads the page
-from the file: a damaged page is an error (`sqlite_errors.py`), never a wrong row. Pages in the cache are not verified
-again, so statements cost the same; a commit takes 5 % more CPU time. Pages in the write-ahead log have checksums, too,
-but SQLite verifies those only when it recovers the log.
+SQLite's checksum VFS ends each page with a checksum, and verifies it on every read from the file. So a damaged page
+causes an error (sqlite_errors.py), never a wrong row. Cached pages are not verified again, so statements cost the same,
+and a commit takes 5 % more CPU time. SQLite verifies pages in the write-ahead log only when it recovers that log.
 
-*Invariants*: a connection never runs a user's text outside its sandbox, and collects no result over the bounds of
-docs/operations.md. There are many small files per process, so caches are small and grow only with use.
+*Invariants*: a user's statement runs only in the sandbox, and its result stays within the limits of docs/operations.md.
+A process has many small files, so caches are small and grow only with use.
 """
 
 from __future__ import annotations
@@ -32,17 +31,17 @@ _WRITER_CACHE_KIB, _READER_CACHE_KIB = 4_096, 1_024
 _CHECKPOINT_PAGES = 4_000  # 16 MiB of WAL: a checkpoint syncs, so it should be rare
 _WAL_KEPT_BYTES = 32 << 20
 _BUSY_MS = 5_000
-_VALUE_BYTES = 16 << 20  # a user's statement must not build in memory what no result may carry
-_SHORT_VALUE_BYTES = 64 << 10  # where others wait for it: SQLite looks at no clock while it copies or compares a value
-_OWN_BYTES = 256 << 20  # the engine writes and reads what is in the log, whatever its length
+_VALUE_BYTES = 16 << 20  # a user's statement must not build values that no result could carry
+_SHORT_VALUE_BYTES = 64 << 10  # applies under a time budget, because copying or comparing a value cannot be interrupted
+_OWN_BYTES = 256 << 20  # the engine itself must handle log entries of any length
 _CHECKSUM_BYTES = 8
 
-apsw.sqlite_extra.load(apsw.Connection(":memory:"), "cksumvfs")  # from here on for every file that this process opens
+apsw.sqlite_extra.load(apsw.Connection(":memory:"), "cksumvfs")  # applies to every file that this process opens later
 
 
 class SqliteConnection:
-    """`db` is apsw's connection, `execute` runs the engine's own statements on a cursor that is kept. While
-    `is_trusting`, CHECK constraints that may take long are not asked: the rows that are written passed them before."""
+    """Wraps the apsw connection `db`. `execute` runs the engine's own statements on a reused cursor. While
+    `is_trusting` is set, potentially slow CHECK constraints are skipped, because the rows have already passed them."""
 
     __slots__ = ("cursor", "db", "execute", "is_trusting", "limit", "patience", "sandbox")
 
@@ -52,8 +51,8 @@ class SqliteConnection:
         # An unknown "name" is an error, as in PostgreSQL, and never a string.
         db.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
         db.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 0)
-        # A text keeps its plan whatever is bound: without this SQLite prepares many texts anew at every call (measured:
-        # an INSERT with a sub-select takes 40 us instead of 6).
+        # A statement keeps its plan for all parameters. Otherwise SQLite prepares many statements again at every call
+        # (measured: an INSERT with a sub-select takes 40 us instead of 6).
         db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         db.limit(apsw.SQLITE_LIMIT_ATTACHED, 0)
         db.limit(apsw.SQLITE_LIMIT_LENGTH, _OWN_BYTES)
@@ -67,29 +66,29 @@ class SqliteConnection:
         self.limit = db.limit
 
     def read(self, sql: str, params: Sequence[Any] = ()) -> list[Any]:
-        """All rows of a question of the engine's own. ReplicaStopped if the file cannot be read."""
+        """Returns all rows of one of the engine's own queries. Raises ReplicaStopped if the file cannot be read."""
         try:
             return list(self.execute(sql, params))
         except BROKEN as error:
             raise failure(error) from error
 
     def run(self, sql: str, params: Any, writable: Sequence[tuple[int, int]], *, anew: bool = False) -> list[list[Any]]:
-        """A user's statement to its end. FAULTS for what it does wrong, TooLarge over the bounds of a result, TakesLong
-        for what a limited `patience` does not allow. `anew`: the text is prepared now, and not kept; one that was
-        prepared earlier goes on reading the tables that its names meant then."""
+        """Runs a user's statement. Raises one of FAULTS if it fails, TooLarge for an oversized result, and TakesLong if
+        it exceeds `patience`. `anew` bypasses the statement cache, because a cached statement keeps reading the tables
+        that its names referred to when it was prepared."""
         self.sandbox.close(writable)
         self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.patience.is_limited else _VALUE_BYTES)
         try:
             return collected(self.execute(sql, params, prepare_flags=USER_TEXT, can_cache=not anew))
         except BaseException as error:
-            # What is left of a failed statement must not meet the next one on this cursor.
+            # A new cursor keeps the remains of the failed statement away from the next one.
             self.cursor.close(True)
             self.cursor = self.db.cursor()
             self.execute = self.cursor.execute
             if self.patience.is_limited and isinstance(error, (apsw.InterruptError, apsw.TooBigError)):
                 raise TakesLong from error
             if isinstance(error, Exception) and not isinstance(error, (*FAULTS, TakesLong)):
-                raise fault(error) from error  # of one of our functions
+                raise fault(error) from error  # one of our SQL functions raised it
             raise
         finally:
             self.limit(apsw.SQLITE_LIMIT_LENGTH, _OWN_BYTES)
@@ -100,7 +99,7 @@ class SqliteConnection:
 
 
 def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = False) -> SqliteConnection:
-    """The file of a replica, or a database in memory. ReplicaStopped if the file cannot be read."""
+    """Opens a replica's file, or an in-memory database. Raises ReplicaStopped if the file cannot be read."""
     flags = apsw.SQLITE_OPEN_READWRITE | (0 if reader else apsw.SQLITE_OPEN_CREATE)
     try:
         db = apsw.Connection(str(path or ":memory:"), flags=flags, statementcachesize=_STATEMENTS_KEPT)
@@ -125,18 +124,18 @@ def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = F
 
 
 def keep_checksums(db: apsw.Connection) -> None:
-    """In a file that is written from now on; in an older one that has none, from the next VACUUM on."""
+    """Enables checksums. An existing file without them gets them at its next VACUUM."""
     db.reserve_bytes(reserve=_CHECKSUM_BYTES)
 
 
 def demand_checksums(db: apsw.Connection, schema: str = "main") -> None:
-    """StoreDamaged if the pages of the file are not verified: its header, which says that they are, has changed."""
+    """Raises StoreDamaged if checksums are not verified, which means that the file's header is damaged."""
     if db.pragma("checksum_verification", schema=schema) != "1":
         raise StoreDamaged("its store is damaged: its header says that it has no checksums")
 
 
 def open_beside(path: Path) -> SqliteConnection:
-    """A database in memory, with the file of a replica beside it as `store`, read only."""
+    """Opens an in-memory database with a replica's file attached read-only as `store`."""
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
     db = apsw.Connection(":memory:", flags=flags, statementcachesize=_STATEMENTS_KEPT)
     db.execute("ATTACH ? AS store", (f"{path.absolute().as_uri()}?mode=ro",))
@@ -146,7 +145,7 @@ def open_beside(path: Path) -> SqliteConnection:
 
 
 def collected(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
-    """The rows of a result; TooLarge over its bounds."""
+    """Collects the rows of a result. Raises TooLarge if there are too many rows or bytes."""
     rows: list[list[Any]] = []
     size = 0
     for row in found:

@@ -1,9 +1,8 @@
-"""The store of a coordinator group: decisions, which of them are not done, client keys, and how far all is forgotten.
+"""Stores a coordinator group's decisions, unacknowledged commits, client keys and marks.
 
-It is written in batches (nodes/core/txn/decisions.py), so that a decision costs little; between two batches the log and
-the memory of the state machine hold what is newer.
+nodes/core/txn/decisions.py writes in batches to keep decisions cheap. Newer entries are only in the log and in memory.
 
-*Invariants*: see `sqlite_store.py`; a batch moves the applied slot over everything that it holds.
+*Invariants*: a batch advances the applied slot past all its entries. See also sqlite_store.py.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ INSERT INTO marks VALUES (1, 0, 0);
 
 
 class SqliteDecisions(SqliteStore):
-    """`Decisions` of nodes/core/engine.py over one SQLite file, or in memory (`path` None)."""
+    """Implements `Decisions` (nodes/core/engine.py) with one SQLite file, or in memory if `path` is None."""
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
         super().__init__(path, _TABLES, clock)
@@ -38,7 +37,7 @@ class SqliteDecisions(SqliteStore):
         return HomeMarks(reserved, forgotten)
 
     def undone(self) -> Iterator[tuple[bytes, bytes]]:
-        """Ids and records of the commits that are not done, in the order of their ids."""
+        """Yields the id and record of each unacknowledged commit, ordered by id."""
         sql = "SELECT txn, record FROM undone JOIN decision USING (txn) ORDER BY txn"
         return iter(self._main.read(sql))
 
@@ -58,7 +57,7 @@ class SqliteDecisions(SqliteStore):
     def put(
         self, decided: Iterable[tuple[bytes, bytes]], begun: Iterable[bytes], done: Iterable[bytes], marks: HomeMarks
     ) -> None:
-        """Between `begin` and `commit`: new decisions, which of them are not done, which older ones are."""
+        """Writes new decisions. `begun` lists the unacknowledged ones, and `done` older ones now acknowledged."""
         self._many("INSERT INTO decision VALUES (?, ?)", decided)
         self._many("INSERT INTO undone VALUES (?)", ((txn,) for txn in begun))
         self._many("DELETE FROM undone WHERE txn = ?", ((txn,) for txn in done))

@@ -1,7 +1,7 @@
-"""A digest of rows as they were at a timestamp, to compare replicas by.
+"""Computes a digest of rows as of a timestamp, so that replicas can be compared.
 
-Rows come in the order of their keys, the current versions merged with those of the history, each with its `_ts`. A
-table to which no row has come yet counts as an empty one, for replicas lay tables out at different times.
+Current and historical versions are hashed in key order, each with its `_ts`. A table that is not laid out counts as
+empty, because replicas lay out tables at different times.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def digest_at(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) -> Digest:
-    """Of PART_ROWS rows at most. SnapshotTooOld below the horizon; apsw.Error."""
+    """Returns the digest of up to PART_ROWS rows. Raises SnapshotTooOld below the horizon, or apsw.Error."""
     connection.execute("BEGIN")
     try:
         ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")
@@ -49,7 +49,7 @@ def _digest(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) 
 
 
 def _rows_of(table: TablePart) -> str:
-    """Keys first. Parameters: timestamp, most rows, and the key behind which they begin, if there is one."""
+    """Returns a query whose rows begin with their key. It takes the timestamp, a row limit, and `table.after`."""
     keys = ", ".join(map(quote, table.keys))
     listed = ", ".join([keys, "_ts", *map(quote, table.columns)])
     marks = ", ".join(f"?{number + 3}" for number in range(len(table.after)))

@@ -1,8 +1,7 @@
-"""Tables without rows, in a database in memory that each thread has for itself.
+"""Provides empty tables in a per-thread in-memory database.
 
-A shard's file has no SQLite tables for a table before its first row comes (sqlite_tables.py). Until then snapshots read
-here, and a new definition is tried out here. So neither changes the schema of the file, which every connection to it
-would parse anew.
+A table gets SQLite tables in the shard's file only with its first row (sqlite_tables.py). Until then, snapshots read it
+here, and new definitions are tried here. This avoids schema changes, which every connection would have to parse.
 """
 
 from __future__ import annotations
@@ -14,13 +13,13 @@ from nodes.sql.schema import Fragment
 from nodes.storage.sqlite_connection import SqliteConnection, open_file
 from nodes.storage.sqlite_layout import Layout, layout_of
 
-MOST_TABLES = 50  # then it is made anew, for its schema is parsed whenever a table takes the place of another
+MOST_TABLES = 50  # a full database is replaced, because its schema is parsed again whenever a table changes
 
 _here = threading.local()
 
 
 def connection_with(layout: Layout) -> SqliteConnection:
-    """This thread's, with that table in it; apsw.Error if SQLite refuses the definition."""
+    """Returns this thread's connection with the table in it. Raises apsw.Error if SQLite refuses the definition."""
     held: dict[str, str] | None = getattr(_here, "held", None)
     if held is None or len(held) >= MOST_TABLES or held.get(layout.table.physical, layout.create) != layout.create:
         close()
@@ -35,8 +34,7 @@ def connection_with(layout: Layout) -> SqliteConnection:
 
 
 def holder_of(fragment: Fragment, reader: SqliteConnection) -> SqliteConnection:
-    """The connection that has the table which a SELECT reads: the reader's, or one with an empty table if no row has
-    come to it yet, as of the reader's local transaction."""
+    """Returns `reader` if its local transaction sees the table laid out, or else a connection with an empty table."""
     for table, _ in fragment.tables:
         sql = "SELECT definition FROM engine_tables WHERE id = ? AND laid_out = 0"
         for (definition,) in list(reader.execute(sql, (table,))):
@@ -45,7 +43,7 @@ def holder_of(fragment: Fragment, reader: SqliteConnection) -> SqliteConnection:
 
 
 def close() -> None:
-    """This thread's, if there is one."""
+    """Closes this thread's connection, if it has one."""
     if getattr(_here, "held", None) is not None:
         _here.held = None
         _here.connection.close()

@@ -1,8 +1,7 @@
-"""SQLite's complaints in PostgreSQL's words and states.
+"""Translates SQLite's errors into PostgreSQL's messages and SQLSTATEs.
 
-Three kinds are told apart: what a statement does wrong becomes an ErrorInfo; what befalls the file or the machine
-(BROKEN) stops the replica, unless it passes by itself (`StoreBlocked`). SQLite names a constraint by physical names,
-which the layouts translate back.
+A statement's mistake becomes an ErrorInfo. A failure of the file or the machine (BROKEN) stops the replica, unless it
+is temporary (`StoreBlocked`). The layouts translate physical constraint names back into the user's names.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ BROKEN = (
     apsw.ConnectionClosedError,
 )  # fmt: skip
 
-# Of these, what passes when there is room on the disk, or a descriptor, again.
+# These are temporary. They end when disk space or a file descriptor is available again.
 _BLOCKED = (
     apsw.FullError, apsw.CantOpenError, apsw.ReadOnlyError, apsw.PermissionsError, apsw.NoMemError, apsw.BusyError,
 )  # fmt: skip
@@ -45,7 +44,7 @@ _BLOCKED_IO = (
     apsw.SQLITE_IOERR_SHMOPEN, apsw.SQLITE_IOERR_SHMSIZE, apsw.SQLITE_IOERR_SHMMAP,
 )  # fmt: skip
 
-# Of errors when a file is read: it does not hold what was written.
+# These read errors mean that the file is damaged.
 _DAMAGE = {
     apsw.SQLITE_IOERR_DATA: "a page does not match its checksum",
     apsw.SQLITE_IOERR_READ: "the disk cannot read a page",
@@ -57,12 +56,12 @@ _IDENTIFIER_BYTES = 63
 
 
 def is_blocked(error: Exception) -> bool:
-    """May the same succeed later? Nothing was changed then."""
+    """Returns whether the error is temporary. Such an error has changed nothing."""
     return isinstance(error, _BLOCKED) or getattr(error, "extendedresult", 0) in _BLOCKED_IO
 
 
 def failure(error: Exception, path: Path | None = None) -> StoreBlocked | ReplicaStopped:
-    """What an error of SQLite means for the replica that met it outside a user's statement."""
+    """Classifies a SQLite error that a user's statement did not cause."""
     if isinstance(error, ReplicaStopped):
         return error
     if is_blocked(error):
@@ -76,7 +75,7 @@ def failure(error: Exception, path: Path | None = None) -> StoreBlocked | Replic
 
 
 def describe(error: Exception, layouts: Mapping[str, Layout], statement: int) -> ErrorInfo:
-    """What the client is told of `error`; `layouts` by physical name."""
+    """Returns the client's view of `error`. `layouts` is keyed by physical name."""
     info = _translate(error, layouts).info
     info.statement = statement
     return info
@@ -109,8 +108,8 @@ def _translate(error: Exception, layouts: Mapping[str, Layout]) -> StoreError:
 
 
 def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> StoreError:
-    """`UNIQUE constraint failed: t7_1.id`, `NOT NULL constraint failed: t7_1.x`, `CHECK constraint failed: t7_1/2`,
-    `cannot store REAL value in INTEGER column t7_1.x`."""
+    """Parses messages such as `UNIQUE constraint failed: t7_1.id`, `NOT NULL constraint failed: t7_1.x`, `CHECK
+    constraint failed: t7_1/2` and `cannot store REAL value in INTEGER column t7_1.x`."""
     words = str(error)
     place = words.partition(" column " if words.startswith("cannot store") else ": ")[2]
     layout = layouts.get(place.partition("/")[0].partition(".")[0])
@@ -140,7 +139,7 @@ def _check(layout: Layout, physical: str) -> StoreError:
 
 
 def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
-    """SQLite turns integers that outgrow 64 bits into REAL: no other REAL reaches an integer column."""
+    """A REAL in an integer column always means an overflow, because SQLite turns integers over 64 bits into REAL."""
     expected = next((WORDS[each.type] for each in table.columns if each.name == column), "")
     if stored == "REAL" and expected in (WORDS[INT], WORDS[BIGINT]):
         return BadRequest(f"{expected} out of range", sqlstate="22003")
@@ -154,5 +153,5 @@ def _violation(table: TableDef, sqlstate: str, message: str, **detail: str) -> C
 
 
 def _primary_key_name(table: str) -> str:
-    """The name PostgreSQL gives: the table's, cut so that all of it is an identifier, and `_pkey`."""
+    """Returns PostgreSQL's name for a primary key: the table's name, shortened to fit, plus `_pkey`."""
     return table.encode()[: _IDENTIFIER_BYTES - len("_pkey")].decode(errors="ignore") + "_pkey"

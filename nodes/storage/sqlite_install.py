@@ -1,11 +1,10 @@
-"""Installing row images: the one way in which committed rows change (docs/architecture/4-engine.md).
+"""Installs row images, which is the only way in which committed rows change (docs/architecture/4-engine.md).
 
-An image finds exactly the version that it names or the replica stops. The superseded version goes to history as
-`[_ts, commit_ts)`. Rows that go or change their key are first deleted, all of them, then the new ones come: so a call
-may exchange keys.
+The replica stops unless an image finds exactly the version that it names. That version moves to the history as `[_ts,
+commit_ts)`. All deleted and rekeyed rows are removed before any row is inserted, so rows can swap their keys.
 
-*Invariants*: `_ts` rises per row; history intervals touch and never overlap (a row comes back only at or after the end
-of its last version).
+*Invariants*: a row's `_ts` only rises. History intervals touch and never overlap, and a deleted row can return only at
+or after the end of its last version.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_errors import BROKEN
 from nodes.storage.sqlite_layout import Layout
 
-# A malformed image meets these: constraints, our functions, values that do not bind, a row that is too short.
+# A malformed image raises these through constraints, our functions, unbindable values, or a row that is too short.
 _REFUSALS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError, IndexError)
 
 
 def install(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image], at: int) -> None:
-    """Install `images` with `_ts` = `at`; ReplicaStopped, or apsw.Error if the file is blocked: then the local
-    transaction must not commit."""
+    """Installs `images` with `_ts` = `at`. Raises ReplicaStopped, or apsw.Error if the file is blocked. In both cases
+    the local transaction must not commit."""
     connection.is_trusting = True
     try:
         _install(connection, layouts, images, at)
@@ -43,7 +42,7 @@ def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images
             if image.old_key is not None:
                 _supersede(connection, layouts[image.table], image, image.old_key, at)
         except BROKEN:
-            raise  # it says nothing of the image
+            raise  # the image is not at fault
         except _REFUSALS as error:
             raise _stopped(connection, layouts[image.table], image, str(error)) from error
     for image in images:
@@ -51,14 +50,14 @@ def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images
             if image.row is not None:
                 _write(connection, layouts[image.table], image, image.row, at)
         except BROKEN:
-            raise  # it says nothing of the image
+            raise  # the image is not at fault
         except _REFUSALS as error:
             raise _stopped(connection, layouts[image.table], image, str(error)) from error
 
 
 def stage(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image]) -> None:
-    """Have the rows stand as `images` say, in a local transaction that is rolled back: an evaluation left them so, and
-    the next one goes on from there. A row that was there keeps its version, a new one has none (0)."""
+    """Restores the rows of an earlier evaluation for the next one, in a local transaction that will be rolled back. An
+    existing row keeps its version, and a new one has version 0."""
     for image in images:
         if image.old_key is not None:
             connection.execute(layouts[image.table].remove, (*image.old_key, image.old_ts))
@@ -68,19 +67,19 @@ def stage(connection: SqliteConnection, layouts: Mapping[int, Layout], images: S
 
 
 def _supersede(connection: SqliteConnection, layout: Layout, image: Image, old_key: list[Any], at: int) -> None:
-    """The first pass: the version named goes to history, and away unless it is replaced in its place."""
+    """The first pass copies the old version to the history, and deletes it unless it is updated in place."""
     if at <= image.old_ts:
         raise _stopped(connection, layout, image, f"the new timestamp {at} is not above the old one")
     connection.execute(layout.archive, (at, *old_key, image.old_ts))
     if connection.db.changes() != 1:
         raise _stopped(connection, layout, image, "")
-    if not _stays(layout, image):
+    if not _keeps_key(layout, image):
         connection.execute(layout.remove, (*old_key, image.old_ts))
 
 
 def _write(connection: SqliteConnection, layout: Layout, image: Image, row: list[Any], at: int) -> None:
-    """The second pass: the new version comes."""
-    if image.old_key is not None and _stays(layout, image):
+    """The second pass writes the new version."""
+    if image.old_key is not None and _keeps_key(layout, image):
         connection.execute(layout.replace, (*row, at, image.old_ts))
     else:
         connection.execute(layout.insert, (*row, at))
@@ -88,13 +87,12 @@ def _write(connection: SqliteConnection, layout: Layout, image: Image, row: list
         raise _stopped(connection, layout, image, f"its history reaches past {at}")
 
 
-def _stays(layout: Layout, image: Image) -> bool:
-    """Is it an update that keeps its key?"""
+def _keeps_key(layout: Layout, image: Image) -> bool:
     return image.row is not None and layout.key_of(image.row) == tuple(image.old_key or ())
 
 
 def _stopped(connection: SqliteConnection, layout: Layout, image: Image, why: str) -> ReplicaStopped:
-    """Says table, key, what was expected there and what was found."""
+    """Returns an error that names the table, the key, and the expected and actual versions."""
     if image.old_key is not None:
         key, expected = tuple(image.old_key), f"version {image.old_ts}"
     else:

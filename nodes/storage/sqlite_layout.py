@@ -1,15 +1,12 @@
-"""How a table lies in SQLite: its DDL, its constraint names, and the statements that install images.
+"""Maps a table to SQLite: its DDL, its constraint names, and the statements that install images.
 
-A table is two STRICT, WITHOUT ROWID tables: `t{id}_{shape}` holds each row's current version, `_ts` and
-its columns; `t{id}_{shape}__history` holds superseded versions, `_ts`, `_end` and columns. A user's INSERT leaves `_ts`
-out and gets 0, which no committed version has; an UPDATE keeps the old one. `_ts` comes first, so that a column that is
-added to the table is the last one.
+A table becomes two STRICT, WITHOUT ROWID tables. `t{id}_{shape}` holds the current versions (`_ts`, columns), and
+`t{id}_{shape}__history` the superseded ones (`_ts`, `_end`, columns). A user's INSERT gets `_ts` 0, which no committed
+version has, and an UPDATE keeps the old `_ts`. `_ts` comes first, so that an added column is always the last one.
 
-*Invariants*: every text is built once per table, none per call. A constraint's physical name holds the physical table
-and a number, so that SQLite's message names exactly one constraint of one table.
-*Left out*: secondary indexes, unique constraints, changes of shape.
-
-See docs/architecture/4-engine.md.
+*Invariants*: each statement is built once per table, not per call. A constraint's physical name consists of the
+physical table and a number, so SQLite's message identifies exactly one constraint.
+*Left out*: secondary indexes, unique constraints, changes of shape. See docs/architecture/4-engine.md.
 """
 
 from __future__ import annotations
@@ -27,13 +24,13 @@ from nodes.sql.typed import literal, quote
 RANGE, BOOL, REAL, CHECK = "range", "bool", "real", "check"
 SMALL_BYTES, SMALL_KEPT, LARGE_KEPT = 4 << 10, 10_000, 50  # a layout takes a few times the bytes of its definition
 
-# A DOUBLE is of any type, for its NaN is a text (nodes/sql/doubles.py).
+# A DOUBLE column has the type ANY, because NaN is stored as text (nodes/sql/doubles.py).
 _STORED_AS = {TEXT: "TEXT", UUID: "TEXT", BYTEA: "BLOB", DOUBLE: "ANY"}
 
 
 class Layout:
-    """One table's physical side. `constraints` maps a physical constraint name to (kind, name as the user knows it).
-    `key_of` reads the key out of a row of the table's columns, `stored_key_of` out of one with `_ts` in front."""
+    """Describes one table in SQLite. `constraints` maps a physical constraint name to (kind, the user's name). `key_of`
+    extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`."""
 
     __slots__ = ("archive", "clear", "constraints", "create", "create_ends", "create_history", "find", "insert",
                  "key_of", "prune", "remove", "replace", "stage", "stored_key_of", "table")  # fmt: skip
@@ -49,10 +46,13 @@ class Layout:
         self._build_statements()
 
     def _build_statements(self) -> None:
-        """Parameters: archive (commit_ts, *key, old_ts); remove (*key, old_ts); find (*key); replace (*row, commit_ts,
-        old_ts), by the row's own key; insert (*row, commit_ts), which inserts nothing if history reaches past it; prune
-        and, of a dropped table, clear (horizon, most rows). OR FAIL: whoever installs rolls everything back when a step
-        fails, so SQLite need not keep what it would take to undo this step alone."""
+        """Builds the statements, which take these parameters:
+        - `archive` takes (commit_ts, *key, old_ts), `remove` takes (*key, old_ts), and `find` takes (*key).
+        - `replace` takes (*row, commit_ts, old_ts), and uses the row's own key.
+        - `insert` takes (*row, commit_ts), and inserts nothing if the row's history reaches past commit_ts.
+        - `prune`, and `clear` for a dropped table, take (horizon, row limit).
+        OR FAIL saves SQLite a statement journal, which is safe because a failed install is rolled back completely.
+        """
         table, width = self.table, len(self.table.columns)
         current, history = quote(table.physical), quote(f"{table.physical}__history")
         names = [quote(column.name) for column in table.columns]
@@ -94,11 +94,11 @@ class Layout:
                 parts.append(self._constraint(REAL, column.name, f"typeof({name}) = 'real' OR {name} = 'NaN'"))
         # PostgreSQL checks CHECK constraints in the order of their names.
         for check in sorted(table.checks, key=lambda check: check.name.encode()):
-            parts.append(self._constraint(CHECK, check.name, _asked_once(check.expression)))
+            parts.append(self._constraint(CHECK, check.name, _checked_once(check.expression)))
         return f"CREATE TABLE {quote(table.physical)} ({', '.join(parts)}) STRICT, WITHOUT ROWID"
 
     def _history_ddl(self) -> str:
-        """Without NOT NULL but in the key: what is older than a column has none of it."""
+        """Only key columns are NOT NULL here, because versions older than a column have no value for it."""
         table = self.table
         parts = ["_ts INTEGER NOT NULL", "_end INTEGER NOT NULL"]
         parts += [_column_ddl(column, at in table.primary_key) for at, column in enumerate(table.columns)]
@@ -114,13 +114,13 @@ class Layout:
         return ", ".join(quote(self.table.columns[at].name) for at in self.table.primary_key)
 
 
-def _asked_once(expression: str) -> str:
-    """A function may take long, so it is called when a statement is evaluated, and not again by each replica."""
+def _checked_once(expression: str) -> str:
+    """Makes a CHECK that calls a function, which may be slow, run only during evaluation and not on each replica."""
     return f"{TRUSTED} OR ({expression})" if "pg_" in expression else expression
 
 
 def layout_of(definition: bytes) -> Layout:
-    """Of a TableDef as it is stored. The shards of a node have the same tables, and share what is built for them."""
+    """Returns the layout of an encoded TableDef. It is cached, because all shards of a node have the same tables."""
     return _small_layout_of(definition) if len(definition) <= SMALL_BYTES else _large_layout_of(definition)
 
 
@@ -135,7 +135,7 @@ def _large_layout_of(definition: bytes) -> Layout:
 
 
 def _key_reader(positions: tuple[int, ...]) -> Callable[[Sequence[Any]], tuple[Any, ...]]:
-    """A function from a row to its key values; the one-column key is the common case and worth its own."""
+    """Returns a function that extracts a row's key. One-column keys are common, and have a faster path."""
     if len(positions) == 1:
         at = positions[0]
         return lambda row: (row[at],)

@@ -1,11 +1,11 @@
-"""The sandbox says what a user's statement may touch and how long it may run, on one SQLite connection.
+"""Limits what a user's statement may access on a SQLite connection, and how long it may run.
 
-While the sandbox is closed, reads go to `t{id}_{shape}` and their histories, writes to the current tables that the
-fragment names, and everything else that SQLite knows to ask for (ATTACH, PRAGMA, DDL, transaction control) is refused.
-SQLite asks when it prepares a text, not when it runs it again; what a text touches does not change, so a refusal holds
-as long as the engine's own statements and the users' never share a prepared one: users' carry USER_TEXT.
+A closed sandbox allows reading `t{id}_{shape}` tables and their histories, and writing the current tables that the
+fragment names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a
+statement only when it prepares it. That suffices as long as users and the engine never share a prepared statement, so
+users' statements carry the flag USER_TEXT.
 
-*Left out*: which functions a statement may call (the planner's), memory.
+*Left out*: allowed functions, which the planner checks, and memory limits.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import apsw
 from nodes.sql.patience import Patience
 
 USER_TEXT = apsw.SQLITE_PREPARE_PERSISTENT
-STEPS_BETWEEN_LOOKS = 500  # SQLite's virtual machine takes several million a second
+STEPS_BETWEEN_LOOKS = 500  # SQLite's virtual machine runs several million steps per second
 
 NOTHING: Sequence[tuple[int, int]] = ()
 
@@ -30,7 +30,7 @@ _HARMLESS = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FU
 
 
 class Sandbox:
-    """The authorizer and the progress handler of one connection. A statement is interrupted when `patience` is over."""
+    """Acts as a connection's authorizer, and interrupts a statement when `patience` runs out."""
 
     __slots__ = ("_writable", "closed", "patience")
 
@@ -42,12 +42,12 @@ class Sandbox:
         connection.authorizer = self._authorize
 
     def close(self, writable: Sequence[tuple[int, int]]) -> None:
-        """Close the sandbox around statements that may write the tables `writable`, (id, version) each."""
+        """Restricts the next statements. They may write only the `writable` tables, given as (id, version)."""
         self._writable = writable
         self.closed = True
 
     def open(self) -> None:
-        """Let the engine's own statements through."""
+        """Lifts the restrictions for the engine's own statements."""
         self.closed = False
 
     def _authorize(
@@ -67,5 +67,5 @@ class Sandbox:
 
 
 def _readable(table: str, column: str) -> bool:
-    """A source of which no column is read is reported with column "": common table expressions are so, too."""
+    """SQLite reports the column "" for a source whose columns are not read, and for common table expressions."""
     return _READABLE.fullmatch(table) is not None or (column == "" and _RESERVED.match(table) is None)

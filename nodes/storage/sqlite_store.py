@@ -1,10 +1,10 @@
-"""What every SQLite file of a replica has, whatever it holds: the applied slot, the way in, the sync and the copy.
+"""Implements what all SQLite stores share: the applied slot, local transactions, syncing and copying.
 
-The file is in WAL mode with `synchronous=NORMAL`: a crash of the machine may lose the last commits, alone and from the
-end, and the journal replays them. `sync` says up to which slot that can no longer happen.
+The file uses WAL mode with `synchronous=NORMAL`. A machine crash may lose the most recent commits, but leaves no gaps,
+and the journal replays them. `sync` returns the slot up to which no commit can be lost.
 
-*Invariants*: each local transaction moves the applied slot from n to m over every slot between; after a failed step
-nothing commits until `rollback`; what is cached of the file is what its last commit holds, after a rollback too.
+*Invariants*: a local transaction advances the applied slot without skipping any. After a failed step, nothing commits
+until `rollback`. Cached values reflect the last commit, also after a rollback.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from nodes.storage.sqlite_connection import demand_checksums, keep_checksums, op
 from nodes.storage.sqlite_errors import BROKEN, failure
 
 FORMAT = 7
-WITHOUT_CHECKSUMS = 6  # the same but for these
+WITHOUT_CHECKSUMS = 6  # this format differs only in having no checksums
 PAGE_RECORDS, PAGE_BYTES = 500, 256 << 10
 
 _STATE_TABLE = """
 CREATE TABLE engine_state (one INTEGER PRIMARY KEY CHECK (one = 1), format INTEGER NOT NULL, applied INTEGER NOT NULL,
     epoch INTEGER NOT NULL, largest_ts INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 """
-# Made when the members change first: files of the founding have none.
+# The first membership change creates this table.
 _MEMBERS_TABLE = """
 CREATE TABLE IF NOT EXISTS group_members (one INTEGER PRIMARY KEY CHECK (one = 1), slot INTEGER NOT NULL,
     members BLOB NOT NULL) STRICT, WITHOUT ROWID;
@@ -41,10 +41,10 @@ CREATE TABLE IF NOT EXISTS group_members (one INTEGER PRIMARY KEY CHECK (one = 1
 
 
 class SqliteStore:
-    """A `Store` of nodes/core/engine.py over one SQLite file, or in memory (`path` None).
+    """Implements `Store` (nodes/core/engine.py) with one SQLite file, or in memory if `path` is None.
 
-    `tables` is the DDL of what else a new file holds. `clock` gives seconds that never fall. StoreDamaged if the file
-    does not hold what was written, Corrupt if it is of another format.
+    `tables` is the additional DDL for a new file, and `clock` returns monotonic seconds. Raises StoreDamaged for a
+    damaged file, and Corrupt for one of another format.
     """
 
     def __init__(self, path: Path | None, tables: str, clock: Callable[[], float] = time.thread_time) -> None:
@@ -71,7 +71,7 @@ class SqliteStore:
         execute("COMMIT")
 
     def _load(self) -> None:
-        """Read what is cached."""
+        """Checks the format and loads the cached values."""
         formats = list(self._main.execute("SELECT format FROM engine_state"))
         if formats == [(WITHOUT_CHECKSUMS,)]:
             self._write_checksums()
@@ -82,7 +82,7 @@ class SqliteStore:
             demand_checksums(self._main.db)
         self._applied: int
         self._epoch: int
-        self._largest_ts: int  # the largest commit_ts applied, where there are any: it moves with nearly every commit
+        self._largest_ts: int  # a shard's largest applied commit_ts, which changes with nearly every commit
         state = self._main.execute("SELECT applied, epoch, largest_ts FROM engine_state")
         ((self._applied, self._epoch, self._largest_ts),) = state
         self._slot, self._newest = self._applied, self._epoch  # as of the last `advance`
@@ -90,12 +90,12 @@ class SqliteStore:
         self._configuration = self._changed = self._read_members()
 
     def _write_checksums(self) -> None:
-        """The file comes from a version that had none: SQLite writes all of it anew, once."""
-        self._main.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # the new one, for the time being
+        """Upgrades a file without checksums by rewriting it once."""
+        self._main.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # VACUUM attaches a temporary database
         self._main.execute("VACUUM")
         self._main.limit(apsw.SQLITE_LIMIT_ATTACHED, 0)
         self._main.execute("UPDATE engine_state SET format = ?", (FORMAT,))
-        self._main.db.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_FULL)  # pages get them when they reach the file itself
+        self._main.db.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_FULL)  # pages get their checksums in the main file
 
     def _read_members(self) -> Configuration | None:
         if not list(self._main.execute("SELECT 1 FROM sqlite_master WHERE name = 'group_members'")):
@@ -103,7 +103,7 @@ class SqliteStore:
         ((slot, members),) = self._main.execute("SELECT slot, members FROM group_members")
         return Configuration(slot, decode_members(bytes(members)))
 
-    # -- what is known
+    # -- queries
     @property
     def applied(self) -> int:
         return self._applied
@@ -135,13 +135,13 @@ class SqliteStore:
     # -- apply
     def begin(self) -> None:
         assert not self._applying, "a local transaction is open already"
-        self._roll_back()  # that of evaluations
+        self._roll_back()  # ends the evaluations' transaction
         self._apply("BEGIN IMMEDIATE")
         self._applying = True
 
     def commit(self) -> None:
-        """ReplicaStopped if a step of this local transaction failed, or SQLite cannot commit, StoreBlocked if it cannot
-        for now; then `rollback`."""
+        """Raises ReplicaStopped if an earlier step or the commit failed, or StoreBlocked if the failure is temporary.
+        The caller must then call `rollback`."""
         assert self._applying, "there is no local transaction to commit"
         if self._failed:
             raise ReplicaStopped(f"nothing can be committed after: {self._failed}")
@@ -157,7 +157,7 @@ class SqliteStore:
         self._applying = False
 
     def rollback(self) -> None:
-        """Back to the last commit, caches included. Harmless when SQLite has rolled back by itself."""
+        """Restores the last commit, including cached values. This is harmless if SQLite has already rolled back."""
         self._roll_back()
         self._slot, self._newest, self._newest_ts = self._applied, self._epoch, self._largest_ts
         self._changed = self._configuration
@@ -182,8 +182,8 @@ class SqliteStore:
             raise self._fail(error) from error
 
     def _many(self, sql: str, rows: Iterable[tuple[bytes | int, ...]]) -> None:
-        """A step of the local transaction, once for each."""
-        assert self._applying, "records are kept between begin and commit"
+        """Runs a statement of the local transaction once for each row."""
+        assert self._applying, "records are written between begin and commit"
         try:
             self._main.cursor.executemany(sql, rows)
         except apsw.Error as error:
@@ -200,17 +200,17 @@ class SqliteStore:
         if self._main.db.in_transaction:
             self._main.execute("ROLLBACK")
 
-    # -- what outlives a crash of the machine, and what leaves the machine
+    # -- syncing and copying
     def sync(self) -> int:
-        """A checkpoint (passive: it holds up nobody) of all that was committed when it began. See Store."""
+        """Checkpoints all earlier commits. The checkpoint is passive, so it blocks no other connection."""
         applied = self._applied
         if self.path is None:
             return applied
         checkpointer = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READWRITE)
         try:
-            checkpointer.pragma("schema_version")  # only who has read the file knows of its write-ahead log
+            checkpointer.pragma("schema_version")  # a connection finds the write-ahead log only by reading the file
             frames, moved = checkpointer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
-        except apsw.BusyError:  # the apply's own checkpoint runs
+        except apsw.BusyError:  # the main connection is running its own checkpoint
             return 0
         except BROKEN as error:
             if getattr(error, "extendedresult", 0) in (apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC):
@@ -218,10 +218,9 @@ class SqliteStore:
             raise failure(error, self.path) from error
         finally:
             checkpointer.close()
-        return applied if 0 <= frames == moved else 0  # a read of an older state may hold some back
+        return applied if 0 <= frames == moved else 0  # a reader of an older state may hold back some frames
 
     def copy(self) -> StoreCopy:
-        """See Store."""
         if self.path is None:
             return StoreCopy(self._main.db.serialize("main"))
         with self._copying:
@@ -233,11 +232,11 @@ class SqliteStore:
         try:
             copied.pragma("synchronous", "OFF")
             keep_checksums(copied)
-            copied.pragma("user_version", 1)  # a file gets them in those pages that are written after its first one
+            copied.pragma("user_version", 1)  # only pages written after the first one get checksums
             with copied.backup("main", source, "main") as backup:
-                backup.step()  # all pages in one read transaction
+                backup.step()  # copies all pages in one read transaction
         except BaseException as error:
-            target.unlink(missing_ok=True)  # on a full disk a part of a copy would stay there for nothing
+            target.unlink(missing_ok=True)  # a partial copy would waste space on a full disk
             if isinstance(error, BROKEN):
                 raise failure(error, self.path) from error
             raise
@@ -251,7 +250,7 @@ class SqliteStore:
 
 
 class StoreCopy:
-    """One consistent copy of a store, as bytes: a file that goes with `close`, or memory."""
+    """Holds a consistent copy of a store, in memory or in a file that `close` deletes."""
 
     def __init__(self, content: bytes | Path) -> None:
         self._path = content if isinstance(content, Path) else None
@@ -260,7 +259,6 @@ class StoreCopy:
         self.size = os.fstat(self._fd).st_size if self._path else len(self._bytes)
 
     def read(self, offset: int, most: int) -> bytes:
-        """At most `most` bytes from `offset` on."""
         return os.pread(self._fd, most, offset) if self._path else self._bytes[offset : offset + most]
 
     def close(self) -> None:

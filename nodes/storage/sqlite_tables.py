@@ -1,19 +1,17 @@
-"""The tables of an engine: what they are, which version of each held when, which are dropped; and DDL on them.
+"""Tracks an engine's tables and their versions, and applies DDL (docs/architecture/4-engine.md).
 
-A table is *laid out* when its first row comes to this shard: only then it gets SQLite tables in the file. SQLite keeps
-its schema as one text for each table, and every connection parses all of them anew after any change. (Measured with
-5,000 tables: 1.2 s at the first read after each CREATE TABLE.) So a definition alone writes one row of `engine_tables`,
-and costs the same however many tables there are. Snapshots of a table that is not laid out read an empty one
-(sqlite_empty.py).
+A table is *laid out*, which means that it gets SQLite tables, only when its first row reaches this shard. The reason is
+that every connection parses the whole schema again after any change. (Measured with 5,000 tables: the first read after
+each CREATE TABLE takes 1.2 s.) A definition alone is one row of `engine_tables`, so its cost does not depend on the
+number of tables. Snapshots of a table that is not laid out read an empty one (sqlite_empty.py).
 
-A column is added by writing the table's new definition over the old one, SQLite's documented way for changes that
-leave the rows alone: rows from before have fewer values, and SQLite reads a column's default for what they lack. So it
-costs the same whatever the table's size; ALTER TABLE would check every row again, on the loop of every replica. A plan
-of the older version still finds its columns where they were, so older snapshots stay readable.
+Adding a column overwrites the table's definition, which SQLite documents as safe if the rows do not change. Older rows
+are shorter, and SQLite supplies the column's default. So the cost does not depend on the table's size, whereas ALTER
+TABLE would check every row on every replica's event loop. Existing columns keep their positions, so older plans and
+snapshots still work. A dropped table keeps its rows and history until the horizon has passed the drop.
 
-A dropped table keeps rows and history for snapshots from before, until the horizon has passed its end.
-*Invariants*: what is cached is what the last commit holds, or the local transaction under way; every DDL has a version
-above the last one's; nothing here but the start looks at all tables.
+*Invariants*: the cache reflects the last commit or the current local transaction. Each DDL statement has a higher
+version than the previous one. Only startup scans all tables.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ from nodes.storage import sqlite_empty
 from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_layout import Layout, layout_of
 
-# `dropped` 0: it is not. A version holds from `since` on, until the table's next one.
+# `dropped` is 0 for a live table. A version is valid from `since` until the table's next version.
 DDL = """
 CREATE TABLE engine_catalog (one INTEGER PRIMARY KEY CHECK (one = 1), version INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 INSERT INTO engine_catalog VALUES (1, 0);
@@ -38,11 +36,11 @@ CREATE TABLE engine_tables (id INTEGER PRIMARY KEY, definition BLOB NOT NULL, dr
 CREATE TABLE engine_versions (table_id INTEGER NOT NULL, version INTEGER NOT NULL, since INTEGER NOT NULL,
     PRIMARY KEY (table_id, version)) STRICT, WITHOUT ROWID;
 """
-PRUNED_AT_ONCE = 200  # tables: each takes a statement of its own, on the loop
+PRUNED_AT_ONCE = 200  # limits the tables per call, because each needs its own statement on the event loop
 
 
 class _Table(NamedTuple):
-    """`versions` are (version, since), the oldest first."""
+    """`versions` holds (version, since) pairs, oldest first."""
 
     layout: Layout
     versions: tuple[tuple[int, int], ...]
@@ -51,8 +49,8 @@ class _Table(NamedTuple):
 
 
 class SqliteTables:
-    """`connection` is the engine's own; its local transactions are the engine's. `layouts` are those of the tables that
-    are not dropped, `by_name` of all, by physical name; `named` has the definitions by the names that users know."""
+    """Works within the engine's local transactions. `layouts` holds the live tables by id, and `by_name` all tables by
+    physical name. `named` holds the live definitions by the names that users know."""
 
     def __init__(self, connection: SqliteConnection) -> None:
         self._connection = connection
@@ -61,8 +59,8 @@ class SqliteTables:
         self.by_name: dict[str, Layout] = {}
         self.named: dict[str, TableDef] = {}
         self._dropped: dict[int, None] = {}
-        self._aged: dict[int, int] = {}  # tables that may have history, and the horizon up to which it is gone
-        self._before: dict[int, _Table | None] = {}  # what the local transaction has changed, as it was
+        self._aged: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
+        self._before: dict[int, _Table | None] = {}  # the old state of the tables that this local transaction changed
         self.version = 0
         self._load()
 
@@ -79,7 +77,7 @@ class SqliteTables:
         self._committed_version = self.version
 
     def _place(self, table: int, known: _Table | None) -> None:
-        """What is to stay is written over: readers in other threads look at it meanwhile."""
+        """Updates the cache. Entries that remain are overwritten in place, because other threads may be reading."""
         before, is_live = self._tables.get(table), known is not None and not known.dropped
         if known is not None:
             self._tables[table] = known
@@ -90,7 +88,7 @@ class SqliteTables:
             self.layouts[table] = known.layout
             self.named[known.layout.table.name] = known.layout.table
         elif self.layouts.pop(table, None) is not None and before is not None:
-            if self.named[before.layout.table.name].id == table:  # else a newer one has taken the name
+            if self.named[before.layout.table.name].id == table:  # otherwise a newer table has taken the name
                 del self.named[before.layout.table.name]
         if known is not None and known.dropped:
             self._dropped[table] = None
@@ -102,12 +100,12 @@ class SqliteTables:
         self._place(table, known)
 
     def keep(self) -> None:
-        """The local transaction is committed."""
+        """Keeps the cached changes after a commit."""
         self._committed_version = self.version
         self._before.clear()
 
     def restore(self) -> None:
-        """Back to the last commit."""
+        """Resets the cache to the last commit."""
         for table in self._before:
             self._place(table, None)
         for table, known in self._before.items():
@@ -115,35 +113,33 @@ class SqliteTables:
         self.version = self._committed_version
         self._before.clear()
 
-    # -- what held when
+    # -- versions
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
-        """May a plan of this version of the table read at `ts`? One of the version that held then may, and a later one,
-        for columns are only added: the rows of then have their defaults. SnapshotTooOld if the table is younger."""
+        """Returns whether a plan for this version may read at `ts`. It may if the version is that of `ts` or later,
+        because columns are only added and old rows get their defaults. Raises SnapshotTooOld for a younger table."""
         known = self._tables.get(table)
         if known is None or version not in dict(known.versions):
             return False
         held = [held for held, begins in known.versions if begins <= ts]
         if not held:
-            words = f"table {known.layout.table.name} was made at {known.versions[0][1]}, after the snapshot's {ts}"
+            words = f"table {known.layout.table.name} was created at {known.versions[0][1]}, after the snapshot's {ts}"
             raise SnapshotTooOld(words)
         return version >= held[-1] and not 0 < known.dropped <= ts
 
     def dropped_since(self, ts: int) -> list[TableDef]:
-        """As of Evaluator."""
         tables = [self._tables[table] for table in self._dropped]
         return [known.layout.table for known in tables if known.versions[0][1] <= ts < known.dropped]
 
     # -- tables in the file
 
     def is_laid_out(self, table: int) -> bool:
-        """Certainly, for every connection and from now on? Any thread may ask."""
+        """Returns whether the table's layout is committed, and so visible to every connection. This is thread-safe."""
         known = self._tables.get(table)
         return known is not None and known.is_laid_out and table not in self._before
 
     def not_laid_out(self, fragments: Sequence[Fragment]) -> dict[int, None]:
-        """The tables that these read or write and that have no SQLite tables yet. A DDL statement writes a row of the
-        catalog alone."""
+        """Returns the tables that the fragments use and that are not laid out. DDL only uses the catalog table."""
         found: dict[int, None] = {}
         for fragment in fragments:
             for table, _ in fragment.tables:
@@ -153,7 +149,7 @@ class SqliteTables:
         return found
 
     def lay_out(self, tables: Iterable[int]) -> None:
-        """Rows are to come; apsw.Error if SQLite refuses the definition."""
+        """Creates the SQLite tables. Raises apsw.Error if SQLite refuses a definition."""
         for table in tables:
             known = self._tables[table]
             for sql in (known.layout.create, known.layout.create_history, known.layout.create_ends):
@@ -162,7 +158,7 @@ class SqliteTables:
             self._change(table, known._replace(is_laid_out=True))
 
     def expect(self, images: Sequence[Image]) -> None:
-        """These are about to be installed."""
+        """Prepares to install images: lays out their tables, and marks those that get history for pruning."""
         for image in images:
             if image.old_key is not None:
                 self._aged[image.table] = -1
@@ -172,7 +168,7 @@ class SqliteTables:
     # -- DDL
 
     def define(self, ddl: Ddl, at: int) -> None:
-        """Carry it out at the timestamp `at`; apsw.Error or ReplicaStopped."""
+        """Applies DDL at the timestamp `at`. Raises apsw.Error or ReplicaStopped."""
         execute = self._connection.execute
         table = ddl.table_id if isinstance(ddl, DropTable) else ddl.table.id
         known = self._tables.get(table)
@@ -180,9 +176,9 @@ class SqliteTables:
             state = "not there" if known is None else "dropped" if known.dropped else "there already"
             raise ReplicaStopped(f"{type(ddl).__name__}: table {table} is {state}")
         if isinstance(ddl, DropTable):
-            assert known is not None, "just checked"
+            assert known is not None, "the check above ensures that the table exists"
             execute("UPDATE engine_tables SET dropped = ? WHERE id = ?", (at, table))
-            self._become(ddl.version, table, known._replace(dropped=at))
+            self._record_ddl(ddl.version, table, known._replace(dropped=at))
             return
         definition = msgspec.msgpack.encode(ddl.table)
         layout, is_laid_out = layout_of(definition), known is not None and known.is_laid_out
@@ -191,16 +187,16 @@ class SqliteTables:
         execute("INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table, definition, int(is_laid_out)))
         execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table, ddl.version, at))
         versions = () if known is None else known.versions
-        self._become(ddl.version, table, _Table(layout, (*versions, (ddl.version, at)), 0, is_laid_out))
+        self._record_ddl(ddl.version, table, _Table(layout, (*versions, (ddl.version, at)), 0, is_laid_out))
 
-    def _become(self, version: int, table: int, known: _Table) -> None:
-        self.version = max(version, self.version)  # those of different tables may end in either order
+    def _record_ddl(self, version: int, table: int, known: _Table) -> None:
+        self.version = max(version, self.version)  # DDL on different tables may end in either order
         self._connection.execute("UPDATE engine_catalog SET version = ?", (self.version,))
         self._change(table, known)
 
     def attempt(self, ddl: Ddl) -> bool:
-        """What it would do; ConstraintViolation if rows do not fit. True: it was done in the local transaction under
-        way, which is to be rolled back."""
+        """Tries out DDL, and raises ConstraintViolation if existing rows violate it. Returns True if it changed the
+        schema in the current local transaction, which the caller must then roll back."""
         if isinstance(ddl, DropTable):
             return False
         layout = Layout(ddl.table)
@@ -214,7 +210,7 @@ class SqliteTables:
         return False
 
     def _rewrite(self, layout: Layout) -> None:
-        """See the module: only what is behind the last column may differ."""
+        """Overwrites a table's definition, which must keep all existing columns (see the module docstring)."""
         execute, physical = self._connection.execute, layout.table.physical
         ((schema_version,),) = execute("PRAGMA schema_version")
         execute("PRAGMA writable_schema = ON")
@@ -223,11 +219,11 @@ class SqliteTables:
         execute(f"PRAGMA schema_version = {schema_version + 1}")
         execute("PRAGMA writable_schema = RESET")
 
-    # -- the end of history
+    # -- pruning
 
     def forget(self, horizon: int, most: int) -> bool:
-        """Remove at most `most` rows that no snapshot at or above `horizon` shows, and the tables that were dropped
-        before it. True if there may be more."""
+        """Deletes up to `most` rows that no snapshot at or above `horizon` can see, and the tables that were dropped
+        before it. Returns True if more may remain."""
         due = [table for table, pruned in self._aged.items() if pruned < horizon]
         left = most
         for table in due[:PRUNED_AT_ONCE]:
@@ -243,7 +239,7 @@ class SqliteTables:
         return False
 
     def _prune(self, table: int, horizon: int, most: int) -> int:
-        """How many rows went."""
+        """Deletes expired history, and returns the number of deleted rows."""
         if table not in self._tables:
             del self._aged[table]
             return 0
@@ -256,7 +252,7 @@ class SqliteTables:
         return removed
 
     def _remove(self, table: int, horizon: int, most: int) -> int:
-        """Rows that went; with the last of them the table goes."""
+        """Deletes rows of a dropped table and returns their number. Removes the table once it is empty."""
         known, removed = self._tables[table], 0
         if known.is_laid_out:
             removed = self._run(known.layout.clear, (horizon, most))
@@ -275,7 +271,7 @@ class SqliteTables:
 
 
 def refuse_misfits(connection: SqliteConnection, ddl: AddColumns, before: TableDef, rows: str) -> None:
-    """ConstraintViolation if one of `rows`, which have the added columns already, does not fit the new definition."""
+    """Raises ConstraintViolation if any of `rows`, which already have the new columns, violates the definition."""
 
     def finds(condition: str) -> bool:
         return bool(list(connection.execute(f"SELECT 1 FROM {rows}{condition} LIMIT 1")))

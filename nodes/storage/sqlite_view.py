@@ -1,16 +1,16 @@
-"""A replica's store as a helper process sees it: it reads the file, and evaluates writes in memory.
+"""Lets a helper process read a replica's file and evaluate writes in memory (docs/architecture/4-engine.md).
 
-The connection's own database is in memory; the store is attached to it, read only. A table that a statement writes is
-made in memory first, with the rows that the statement can find; SQLite looks for a name there before it looks into the
-store. So the same texts run here and at the replica, and give the same images.
+The main database is in memory, and the store is attached read-only. Before a statement writes to a table, the rows that
+it can find are copied to an in-memory table of the same name, which hides the store's. So the same SQL runs here and on
+the replica, and produces the same images.
 
     UPDATE t2_1 SET … WHERE c   1. The rows of store.t2_1 for which c holds are copied into main.t2_1.
-                                2. The UPDATE runs there; the pre-update hook tells what it changed.
+                                2. The UPDATE runs there; the pre-update hook reports what it changed.
                                 3. Rows of store.t2_1 that have one of its new keys are copied, too, and it runs again.
 
-*Invariants*: the store is never written. All reads of one evaluation see one state of the store, which holds everything
-that was committed when it began. Whoever asks holds locks on what the statements look at, so that state is still true
-when the answer comes. A row is fetched once: what a later statement finds is what the earlier ones left of it.
+*Invariants*: the store is never written. All reads of one evaluation see the state that was committed when it began.
+The caller holds locks on everything that the statements read, so that state is still current when the answer arrives.
+Each row is fetched only once, so later statements see the changes of earlier ones.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ from nodes.storage.sqlite_tables import refuse_misfits
 
 
 class StoreView:
-    """An Evaluator that knows no budget: who set one ends this process when it is used up. ReplicaStopped if the file
-    cannot be read."""
+    """Implements `Evaluator` without a budget, because the node kills this process when its time is up. Raises
+    ReplicaStopped if the file cannot be read."""
 
     def __init__(self, path: Path) -> None:
         self.path: Path | None = path
@@ -49,7 +49,7 @@ class StoreView:
         self._layouts: dict[tuple[int, int], Layout] = {}  # by table and version
         self._fetched: dict[int, Layout] = {}  # the tables that this evaluation has in memory
         self._changes: list[Change] = []
-        self._catalog: tuple[int, list[TableDef]] = -1, []  # its version, and the tables of then
+        self._catalog: tuple[int, list[TableDef]] = -1, []  # the cached catalog version and its tables
 
     def close(self) -> None:
         self._connection.close()
@@ -80,7 +80,7 @@ class StoreView:
         except BROKEN as error:
             raise failure(error) from error
         except FAULTS as error:
-            raise StoreError.of(self._told(error, fragment)) from error
+            raise StoreError.of(self._describe(error, fragment)) from error
 
     def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
         try:
@@ -115,12 +115,12 @@ class StoreView:
         except BROKEN as error:
             raise failure(error) from error
         except FAULTS as error:
-            return Evaluation([], [], self._told(error, fragment))
+            return Evaluation([], [], self._describe(error, fragment))
         finally:
             self._connection.db.preupdate_hook(None)
             self._changes.clear()
             self._fetched.clear()
-            self._roll_back()  # which also takes the tables in memory away
+            self._roll_back()  # this also drops the in-memory tables
 
     def _run(self, fragment: Fragment) -> ShardRows:
         if fragment.ddl is not None:
@@ -129,21 +129,21 @@ class StoreView:
             return ShardRows([], 0)
         for table, version in fragment.tables:
             if not self._is_laid_out(table):
-                self._make(self._layout(table, version))  # no row has come to it yet
+                self._make(self._layout(table, version))  # the table has no rows yet
             elif fragment.writes or table in self._fetched:
                 self._fetch(self._layout(table, version), fragment)
-        rows = self._change(fragment) if fragment.writes else self._look(fragment)
+        rows = self._change(fragment) if fragment.writes else self._select(fragment)
         count = self._connection.db.changes() if fragment.writes else len(rows)
         check_counts(fragment, count, self._changes)
         return ShardRows(rows, count)
 
-    def _look(self, fragment: Fragment) -> list[list[Any]]:
-        """Tables in memory hide those of the store, but not from a text that was prepared before they were made."""
+    def _select(self, fragment: Fragment) -> list[list[Any]]:
+        """Runs a SELECT. If there are in-memory tables, it is prepared again, or it would still read the store's."""
         return self._connection.run(fragment.sql, fragment.params, NOTHING, anew=bool(self._fetched))
 
     def _change(self, fragment: Fragment) -> list[list[Any]]:
-        """Run it until it meets no row of the store that was not fetched. SQLite goes from row to row, so the first
-        error is the one that the store's own engine would meet."""
+        """Runs a write, and repeats it until no new key collides with an unfetched row. SQLite works row by row, so the
+        first error is the same as in the replica's engine."""
         connection, begun_at = self._connection, len(self._changes)
         while True:
             connection.execute("SAVEPOINT change")
@@ -172,7 +172,7 @@ class StoreView:
     # -- tables in memory
 
     def _make(self, layout: Layout) -> None:
-        """The table in memory, without rows, and a list of the keys that were fetched."""
+        """Creates the empty in-memory table, and a second one that lists the fetched keys."""
         table = layout.table
         if table.id not in self._fetched:
             self._connection.execute(layout.create)
@@ -181,11 +181,11 @@ class StoreView:
             self._fetched[table.id] = layout
 
     def _is_laid_out(self, table: int) -> bool:
-        """Has the store SQLite tables for it? (See sqlite_tables.py.)"""
+        """Returns whether the store has SQLite tables for this table (sqlite_tables.py)."""
         return bool(list(self._connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table,))))
 
     def _stage(self, earlier: Sequence[Image]) -> None:
-        """An evaluation of the same transaction left the rows as these images say."""
+        """Restores the rows that an earlier evaluation of the same transaction wrote."""
         for table in dict.fromkeys(image.table for image in earlier):
             self._make(self._newest_layout(table))
         for image in earlier:
@@ -198,7 +198,7 @@ class StoreView:
         self._connection.execute(f"INSERT OR IGNORE INTO {_seen(table)} VALUES ({marks})", tuple(key))
 
     def _fetch(self, layout: Layout, fragment: Fragment) -> None:
-        """The rows that the fragment's condition finds in the store, but for those that were fetched before."""
+        """Copies the rows that match the fragment's condition from the store, unless they were fetched before."""
         self._make(layout)
         begin, end = fragment.condition
         condition = fragment.sql[begin:end]
@@ -207,10 +207,10 @@ class StoreView:
         try:
             self._fetch_where(layout.table, condition, fragment.params)
         except StoreError:
-            # The condition may fail for a row as it was before an earlier statement changed it. Ask no such row.
+            # The condition may fail on the stored version of a row that an earlier statement changed, so skip those.
             if not self._has_seen(layout.table):
                 raise
-            self._fetch_where(layout.table, _asking_unseen(layout.table, condition), fragment.params)
+            self._fetch_where(layout.table, _only_unseen(layout.table, condition), fragment.params)
 
     def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any]) -> None:
         keys, seen = ", ".join(_keys(table)), _seen(table)
@@ -229,7 +229,7 @@ class StoreView:
         return bool(list(self._connection.execute(f"SELECT 1 FROM {_seen(table)} LIMIT 1")))
 
     def _taken_keys(self, changes: Sequence[Change]) -> list[tuple[Layout, tuple[Any, ...]]]:
-        """New keys that belong to rows of the store, which were not fetched."""
+        """Returns the new keys that collide with unfetched rows of the store."""
         found = []
         for name, old, new in changes:
             layout = next(layout for layout in self._fetched.values() if layout.table.physical == name)
@@ -251,12 +251,12 @@ class StoreView:
     # -- definitions
 
     def _try(self, ddl: Ddl) -> None:
-        """SQLite takes the definition, and the rows that there are fit it."""
+        """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
         if isinstance(ddl, DropTable):
             return
         self._connection.execute("SAVEPOINT trial")
         self._connection.execute(Layout(ddl.table).create)
-        self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # a statement may have made the table, or need it
+        self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # another statement may create or use the table
         if isinstance(ddl, AddColumns) and self._is_laid_out(ddl.table.id):
             added = ddl.table.columns[-ddl.added :]
             values = "".join(f", {literal(column.default)} AS {quote(column.name)}" for column in added)
@@ -273,7 +273,7 @@ class StoreView:
         self._layouts[table, layout.table.version] = layout
         return layout
 
-    def _told(self, error: Exception, fragment: Fragment) -> ErrorInfo:
+    def _describe(self, error: Exception, fragment: Fragment) -> ErrorInfo:
         layouts = [self._layout(table, version) for table, version in fragment.tables]
         return describe(error, {layout.table.physical: layout for layout in layouts}, fragment.statement)
 
@@ -287,10 +287,10 @@ def _keys(table: TableDef) -> list[str]:
 
 
 def _seen(table: TableDef) -> str:
-    """The table in memory that lists the keys of rows that were fetched."""
+    """Returns the name of the in-memory table that lists the fetched keys."""
     return f"main.{table.physical}__seen"
 
 
-def _asking_unseen(table: TableDef, condition: str) -> str:
+def _only_unseen(table: TableDef, condition: str) -> str:
     keys, asked = ", ".join(_keys(table)), condition.removeprefix(" WHERE ")
     return f" WHERE CASE WHEN ({keys}) IN {_seen(table)} THEN 0 ELSE ({asked}) END"

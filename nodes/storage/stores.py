@@ -1,13 +1,11 @@
-"""The stores of a node as files: `GROUP.N.db`, the newest N of each group, below one directory.
+"""Keeps a node's stores in one directory, as files named `GROUP.N.db`. The highest N of each group is current.
 
-A copy from another replica is written beside it as `GROUP.incoming` and becomes the next N by a rename. The store that
-it replaces is closed apart, for a read may still run on it, and its file goes then.
+A copy from another replica is written to `GROUP.incoming`, and renamed to the next N. The replaced store is closed and
+deleted separately, because a read may still be using it. A damaged store is renamed to `GROUP.damaged`. It is kept
+until a sound copy has arrived, because it may hold the last copy of some row.
 
-A damaged store becomes `GROUP.damaged`, and stays until a sound one has come from another replica: it may be the last
-that has some row.
-
-*Invariants*: at every moment of a crash the newest N is a whole store; an older one is never opened again. A number is
-given once in the life of a process, for helper processes know stores by their paths.
+*Invariants*: after any crash, the highest N is a complete store, and an older one is never opened again. A process
+never reuses a number, because helper processes identify stores by their paths.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ _OURS = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming)")
 
 
 class SqliteStores:
-    """`Stores` of nodes/core/engine.py. `open_file(group, path)` opens the kind of store that the group has."""
+    """Implements `Stores` (nodes/core/engine.py). `open_file(group, path)` opens the group's kind of store."""
 
     def __init__(self, directory: Path, open_file: Callable[[str, Path], Store]) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -57,8 +55,7 @@ class SqliteStores:
         return IncomingFile(self, group, self._directory / f"{group}.incoming")
 
     def install(self, group: str, file: Path) -> Store:
-        """The file is the group's store from now on. StoreBlocked or OSError if it cannot be opened for now: then the
-        group keeps the one that it has."""
+        """Makes `file` the group's store. After StoreBlocked or OSError, the group keeps its old store."""
         former = self._numbers.get(group, 0)
         path = self._path(group, former + 1)
         fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
@@ -76,7 +73,6 @@ class SqliteStores:
             os.close(fd)
 
     def set_aside(self, group: str) -> None:
-        """See Stores."""
         path = self._path(group, self._numbers[group])
         for store in [store for store in self._open if store.path == path]:
             self._open.remove(store)
@@ -86,7 +82,6 @@ class SqliteStores:
             self._numbers[group] += 1
 
     def retire(self, group: str, store: Store) -> None:
-        """A store that was replaced; in a thread."""
         self._open.remove(store)
         store.close()
         self._damaged(group).unlink(missing_ok=True)
@@ -115,7 +110,7 @@ class SqliteStores:
 
 
 class IncomingFile:
-    """A copy on its way in; an older unfinished one of the same group is gone."""
+    """Implements `Incoming`. It replaces any unfinished copy for the same group."""
 
     def __init__(self, stores: SqliteStores, group: str, path: Path) -> None:
         self._stores, self._group, self._path = stores, group, path
@@ -126,7 +121,6 @@ class IncomingFile:
         Files().write(self._fd, data, offset)
 
     def seal(self) -> None:
-        """Make it durable; in a thread."""
         os.fsync(self._fd)
         os.close(self._fd)
         self._fd = -1

@@ -113,8 +113,8 @@ def test_ctrl_c_stops_the_waiting_alone_and_says_so(cluster: FakeCluster, monkey
 
 
 def test_a_refusal_is_told_logged_and_not_waited_for(cluster: FakeCluster) -> None:
-    cluster.answers["add_node"] = NotFound("n4 does not ask to be let in")
-    with pytest.raises(CommandError, match="does not ask"):
+    cluster.answers["add_node"] = NotFound("n4 has not asked to join")
+    with pytest.raises(CommandError, match="has not asked"):
         run("add-node", "n4")
     assert [method for method, _ in cluster.asked] == ["add_node"]
     assert Operation.objects.get().outcome == "did_not_happen"

@@ -120,10 +120,10 @@ def test_a_voter_of_s0_is_replaced_before_it_leaves() -> None:
     ("new", "leader", "words"),
     [
         (Members((1, 3), (), (2,)), 2, "n2 leads, and has to hand over"),
-        (Members((1, 2, 3, 3)), 1, "these are no members"),
+        (Members((1, 2, 3, 3)), 1, "need a voter and must be distinct"),
         (Members((1, 4, 2), (), (3,)), 1, "more than one step"),
         (with_learner(Members((1, 2, 3), (), (9,)), 9), 1, "does not come back"),
-        (Members((1, 2)), 1, "former member from then on"),
+        (Members((1, 2)), 1, "must be listed as a former member"),
     ],
 )
 def test_what_is_no_step_is_refused(new: Members, leader: int, words: str) -> None:

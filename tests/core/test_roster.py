@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodes.core.membership import Members, NodeFacts, Roster
-from nodes.core.roster import ADD, REMOVE, REPLACE, Order, carried_out
+from nodes.core.roster import ADD, REMOVE, REPLACE, Order, apply_order
 from nodes.errors import BadRequest, NotFound, StoreError
 
 N4 = NodeFacts(4, b"4", "127.0.0.1", 7104)
@@ -16,7 +16,7 @@ JOINED = Members((1, 2, 3), (4,), (), Roster((N4,)))
 def ordered(members: Members, order: Order, replicas: int = 3) -> Members | None:
     joined = [facts.number for facts in members.roster.joined]
     nodes = [node for node in (1, 2, 3, *joined) if node not in members.roster.gone]
-    return carried_out(members, order, nodes, replicas)
+    return apply_order(members, order, nodes, replicas)
 
 
 def roster(members: Members, order: Order) -> Roster:
@@ -52,7 +52,7 @@ def test_a_node_that_is_gone_is_gone_whatever_is_ordered() -> None:
 @pytest.mark.parametrize(
     ("members", "order", "error", "words"),
     [
-        (FOUNDED, Order(ADD, 4), NotFound, "n4 does not ask to be let in"),
+        (FOUNDED, Order(ADD, 4), NotFound, "n4 has not asked to join"),
         (FOUNDED, Order(ADD, 2, facts=N4), BadRequest, "there is a node n2"),
         (JOINED, Order(ADD, 4, facts=NodeFacts(4, b"wiped", "n4", 7104)), BadRequest, "there is a node n4"),
         (Members((1, 3), (), (2,), Roster((), {}, (2,))), Order(ADD, 2), BadRequest, "a number is given once"),
@@ -63,7 +63,7 @@ def test_a_node_that_is_gone_is_gone_whatever_is_ordered() -> None:
         (FOUNDED, Order(REPLACE, 2, 4), NotFound, "n4 cannot take the place of n2: add it first"),
         (JOINED, Order(REPLACE, 2, 2), NotFound, "n2 cannot take the place of n2"),
         (Members((1, 2, 3), (4,), (), Roster((N4,), {4: 0})), Order(REPLACE, 2, 4), NotFound, "add it first"),
-        (FOUNDED, Order("promote", 2), BadRequest, "'promote' is no order"),
+        (FOUNDED, Order("promote", 2), BadRequest, "'promote' is not a valid action"),
     ],
 )
 def test_what_cannot_be_is_refused_and_changes_nothing(
@@ -75,4 +75,4 @@ def test_what_cannot_be_is_refused_and_changes_nothing(
 
 def test_the_last_node_does_not_leave_even_with_fewer_replicas() -> None:
     with pytest.raises(BadRequest, match="there are 0 nodes"):
-        carried_out(Members((1,)), Order(REMOVE, 1, fewer=True), [1], 1)
+        apply_order(Members((1,)), Order(REMOVE, 1, fewer=True), [1], 1)

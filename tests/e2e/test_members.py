@@ -171,7 +171,7 @@ def test_what_cannot_be_is_refused_in_words_and_fewer_replicas_are_had_until_the
     cluster: LocalCluster,
 ) -> None:
     with cluster.operator(1, 2) as client:
-        with pytest.raises(NotFound, match="n4 does not ask to be let in"):
+        with pytest.raises(NotFound, match="n4 has not asked to join"):
             client.add_node(4)
         with pytest.raises(BadRequest, match="there is a node n2"):
             client.add_node(2)

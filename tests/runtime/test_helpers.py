@@ -24,7 +24,7 @@ class SlowNursery:
     def __init__(self) -> None:
         self.born: list[socket.socket] = []
 
-    def bear(self) -> socket.socket:
+    def fork_helper(self) -> socket.socket:
         ours, theirs = socket.socketpair()
         theirs.settimeout(10.0)
         self.born.append(theirs)

@@ -59,7 +59,7 @@ def test_a_node_is_not_taken_for_free_while_a_group_has_told_nothing_or_knew_les
         (8, without, 19, False),
         (9, without, 20, True),
     ):
-        placement.on_told(ids.group_code("s1"), MembersAre(slot, members, roster_slot))
+        placement.on_members_are(ids.group_code("s1"), MembersAre(slot, members, roster_slot))
         assert placement._is_free(3) is is_free
 
 
@@ -73,10 +73,10 @@ def test_who_was_removed_lets_go_whatever_its_log_names_that_was_never_chosen(mo
     )
     placement = Placement(driver, founding, founding[SYSTEM])  # type: ignore[arg-type]
     let_go: list[int] = []
-    monkeypatch.setattr(placement, "_give_up", lambda group, slot: let_go.append(slot))
+    monkeypatch.setattr(placement, "_leave", lambda group, slot: let_go.append(slot))
     removed = MembersAre(26, Members((1, 3), former=(2,)))
-    placement.on_told(ids.group_code("s1"), removed)
+    placement.on_members_are(ids.group_code("s1"), removed)
     assert let_go == [26]
     group.configuration = later
-    placement.on_told(ids.group_code("s1"), removed)
+    placement.on_members_are(ids.group_code("s1"), removed)
     assert let_go == [26]

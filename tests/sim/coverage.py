@@ -143,7 +143,7 @@ _after(Rebalance, "tick")(lambda self, result, *asked: _if(result, "group given 
 _before(Rebalance, "begin")(lambda self, handed_over: _if(handed_over, "leadership handed over"))
 _before(Driver, "join")(lambda self, code, joined: iter(["replica begun by a new member"]))
 _before(Builder, "begin_again")(lambda self, group: iter(["replica begun again without its store"]))
-_before(Placement, "_give_up")(lambda self, group, slot: iter(["replica given up"]))
+_before(Placement, "_leave")(lambda self, group, slot: iter(["replica given up"]))
 
 
 @_before(Placement, "change")

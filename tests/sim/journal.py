@@ -77,7 +77,7 @@ class SimJournal(Journal):
         """A batch is about to be written, with so many calls to the disk at most."""
 
     def most_calls(self) -> int:
-        return CALLS + self._may_go() if self._begins_segment() else 2
+        return CALLS + self._count_obsolete() if self._begins_segment() else 2
 
     def read(self) -> list[bytes]:
         """All records that a start finds."""
@@ -111,11 +111,11 @@ class SimJournal(Journal):
             return bool(aim)
         if aim == "large":
             return self._bytes_taken() > LARGE_BYTES
-        return self._begins_segment() and (aim == "segment" or self._may_go() > 0)
+        return self._begins_segment() and (aim == "segment" or self._count_obsolete() > 0)
 
     def _begins_segment(self) -> bool:
         """Will this batch, as far as can be told before it is written?"""
-        return self._end + self._bytes_taken() > self._segment_bytes or self._may_go() >= GONE_SEGMENTS
+        return self._end + self._bytes_taken() > self._segment_bytes or self._count_obsolete() >= GONE_SEGMENTS
 
     def _bytes_taken(self) -> int:
         assert self._waiting is not None, "a batch was taken"
@@ -212,8 +212,8 @@ class SimJournal(Journal):
             return NONE
         if not self._begins_segment():
             return self._rng.randint(0, 2)
-        if self._may_go() and self._rng.random() < 0.6:
-            return self._rng.randint(6, 8 + self._may_go())
+        if self._count_obsolete() and self._rng.random() < 0.6:
+            return self._rng.randint(6, 8 + self._count_obsolete())
         return self._rng.randint(0, CALLS)
 
     # -- checks

@@ -175,7 +175,7 @@ def test_a_bad_batch_with_a_valid_one_in_a_later_segment_is_corrupt(tmp_path: Pa
 def test_an_earlier_segment_that_lost_its_end_is_corrupt(tmp_path: Path) -> None:
     write_batches(tmp_path, [b"a" * 600], [b"b" * 600], segment_bytes=1000)
     segment(tmp_path, 1).write_bytes(segment(tmp_path, 1).read_bytes()[:40])
-    with pytest.raises(Corrupt, match="from batch 2, expected is segment 2 from batch 1"):
+    with pytest.raises(Corrupt, match="from batch 2, but it should say segment 2 from batch 1"):
         read_all(tmp_path)
 
 
@@ -202,7 +202,7 @@ def test_a_batch_out_of_sequence_is_corrupt(tmp_path: Path) -> None:
     write_batches(tmp_path, [b"first"])
     data = encode_header(1, 1) + encode_batch([b"first"], 1, 1) + encode_batch([b"third"], 3, 1)
     segment(tmp_path, 1).write_bytes(data)
-    with pytest.raises(Corrupt, match="batch 3 stands at byte"):
+    with pytest.raises(Corrupt, match="batch 3 is at byte"):
         read_all(tmp_path)
 
 

@@ -65,7 +65,7 @@ PROBLEMS = [
         transaction=LOST,
         statement=0,
         conflict=ConflictInfo(
-            WON, "accounts", [], 0, "not_available", "try again when that one has ended, or without NOWAIT"
+            WON, "accounts", [], 0, "not_available", "try again when the other transaction has ended, or without NOWAIT"
         ),
     ),
     ErrorInfo(

@@ -1,13 +1,10 @@
-"""The acceptor: what this replica has promised and what it has accepted, per slot.
+"""The acceptor keeps this replica's promise and its accepted entry for each slot (Paxos Made Simple, section 2.2).
 
-It decides whether a ballot is taken. Accepting promises too (P06), and an equal ballot is taken (P07). The slots up
-to `chosen` hold chosen entries, which nothing overwrites; their ballots are forgotten, for they outrank every other.
+It accepts any ballot that is at least the promised one (case P07), and accepting implies promising (P06). Entries up to
+`chosen` are never overwritten, so their ballots are not kept. Entries below `first_slot` exist only in the store.
 
-Below `first_slot` the entries are gone: the store has them.
-
-*Invariants*: the promised ballot never falls; everything it changes is in a record of the same drain; built from its
-records it is the same again (but for the last of `chosen`, which is only a hint); nothing is trimmed that is not
-chosen, and nothing accepted below it. Paxos Made Simple 2.2.
+*Invariants*: the promised ballot never decreases. Every change is recorded in the same drain, and replaying the records
+restores the state, except that `chosen` may lag. Only chosen entries are trimmed, and a chosen slot accepts nothing.
 """
 
 from __future__ import annotations
@@ -29,12 +26,10 @@ from nodes.core.paxos.messages import (
 from nodes.core.paxos.outbox import Outbox
 from nodes.core.replicated_log import START, Point
 
-ENTRY_OVERHEAD = 24  # what an entry costs in a message beside its data, roughly, in bytes
+ENTRY_OVERHEAD = 24  # the approximate number of bytes that an entry adds to a message besides its data
 
 
 class Acceptor:
-    """`promised`, the entries held, and the prefix of them that is `chosen`."""
-
     __slots__ = (
         "_fresh",
         "_journalled_chosen",
@@ -55,16 +50,16 @@ class Acceptor:
         self.promised = 0
         self.joined: Joined | None = None
         self.first_slot = trimmed.slot + 1
-        self.base_epoch = trimmed.epoch  # the newest epoch among what is gone
+        self.base_epoch = trimmed.epoch  # the newest epoch among the trimmed entries
         self.last_slot = self.chosen = trimmed.slot
         self.entries: dict[int, Entry] = {}
-        self.ballots: dict[int, int] = {}  # of the slots above `chosen`
+        self.ballots: dict[int, int] = {}  # only slots above `chosen` have one
         self._fresh: list[Entry] = []  # appended as leader since the last drain
         self._max_bytes = max_batch_bytes
         for record in records:
             self._replay(record)
         self.outbox = Outbox(self.promised)
-        if applied.slot > self.chosen:  # whatever is held up to there, the store knows better
+        if applied.slot > self.chosen:  # the store overrides all entries up to its applied slot
             self.install(applied)
         self._journalled_chosen = self.chosen
 
@@ -76,8 +71,8 @@ class Acceptor:
         self.outbox.records.append(PromiseRecord(ballot))
 
     def accept(self, ballot: int, entries: list[Entry]) -> None:
-        """Accept consecutive entries under a ballot that is not below the promised one."""
-        assert ballot >= self.promised, "accepting below the promise"
+        """Accepts consecutive entries under a ballot that is at least the promised one."""
+        assert ballot >= self.promised, "the ballot is below the promised one"
         self._write_fresh()
         new = [entry for entry in entries if entry.slot > self.chosen and self.ballots.get(entry.slot) != ballot]
         if new:
@@ -89,20 +84,19 @@ class Acceptor:
         self.promised = ballot
 
     def append(self, entry: Entry) -> None:
-        """As leader: accept the next entry under the promised, own ballot; its record is written at the drain."""
+        """Accepts this leader's next entry under its own ballot. The next drain writes the record."""
         slot = entry.slot
-        assert self.chosen < slot <= self.last_slot + 1, "an entry out of its place"
+        assert self.chosen < slot <= self.last_slot + 1, "the entry would overwrite a chosen slot or leave a gap"
         self.entries[slot] = entry
         self.ballots[slot] = self.promised
         self.last_slot = max(slot, self.last_slot)
         self._fresh.append(entry)
         self.outbox.touch(slot)
 
-    # -- what is chosen
+    # -- chosen entries
     def learn_accepted(self, ballot: int, chosen: int) -> None:
-        """The leader of `ballot` knows `chosen` slots to be chosen: so is what was accepted here under its ballot.
-
-        That members changed is known for good, by a record, before it counts here: those of before may be gone then."""
+        """Marks the entries accepted under `ballot` as chosen, up to the slot that its leader reports as `chosen`. A
+        membership change is recorded as chosen before it takes effect, because the old members may then disappear."""
         slot, changed = self.chosen + 1, 0
         while slot <= chosen and self.ballots.get(slot) == ballot:
             if self.entries[slot].data.startswith(MARK):
@@ -116,7 +110,7 @@ class Acceptor:
             self._write_chosen()
 
     def learn(self, entries: list[Entry]) -> None:
-        """Entries known to be chosen, of consecutive slots; those that do not join the known prefix are left."""
+        """Adds consecutive chosen entries. Ignores them if they do not continue the chosen prefix."""
         new = [entry for entry in entries if entry.slot > self.chosen]
         if not new or new[0].slot != self.chosen + 1:
             return
@@ -126,23 +120,23 @@ class Acceptor:
         self.outbox.records.append(LearntRecord(new))
         self._journalled_chosen = self.chosen
 
-    # -- what is gone
+    # -- trimming
     def trim(self, slot: int) -> None:
-        """Let go of the entries up to `slot`, which the store holds durably."""
-        assert self.first_slot <= slot <= self.chosen, "only what is held and chosen is trimmed"
+        """Drops the entries up to `slot`, which the store holds durably."""
+        assert self.first_slot <= slot <= self.chosen, "the slot to trim must be chosen and in the log"
         self.base_epoch = max(self.base_epoch, *(self.entries[each].epoch for each in range(self.first_slot, slot + 1)))
-        self._begin_behind(slot)
+        self._drop_through(slot)
 
     def install(self, applied: Point) -> None:
-        """The store came from another replica: all up to there is chosen. What is accepted behind it stays so."""
+        """Treats all slots that the store has applied as chosen. Later accepted entries stay accepted."""
         self.base_epoch = max(self.base_epoch, applied.epoch)
         for slot in range(self.chosen + 1, applied.slot + 1):
             self.ballots.pop(slot, None)
         self.chosen = max(self.chosen, applied.slot)
         self.last_slot = max(self.last_slot, self.chosen)
-        self._begin_behind(applied.slot)
+        self._drop_through(applied.slot)
 
-    def _begin_behind(self, slot: int) -> None:
+    def _drop_through(self, slot: int) -> None:
         for each in range(self.first_slot, slot + 1):
             self.entries.pop(each, None)
         self.first_slot = slot + 1
@@ -150,7 +144,6 @@ class Acceptor:
         self.outbox.records.append(Trimmed(slot, self.base_epoch))
 
     def state_records(self, entries: bool) -> list[Record]:
-        """See ReplicatedLog."""
         records: list[Record] = [self.joined] if self.joined is not None else []
         records += [PromiseRecord(self.promised), Trimmed(self.first_slot - 1, self.base_epoch)]
         chosen = [self.entries[slot] for slot in range(self.first_slot, self.chosen + 1)]
@@ -160,15 +153,15 @@ class Acceptor:
             records += [AcceptRecord(self.ballots[slot], [self.entries[slot]]) for slot in sorted(self.ballots)]
         return [*records, ChosenRecord(self.chosen)]
 
-    # -- what is told
+    # -- reading entries
     def proposals(self, from_slot: int) -> Iterator[Proposal]:
-        """What is held from `from_slot` on, in slot order."""
+        """Yields the accepted and chosen entries from `from_slot` on, in slot order."""
         for slot in range(max(from_slot, self.first_slot), self.last_slot + 1):
             if slot in self.entries:
                 yield Proposal(CHOSEN if slot <= self.chosen else self.ballots[slot], self.entries[slot])
 
     def page(self, from_slot: int) -> tuple[list[Proposal], int]:
-        """What is held from `from_slot` on, at most a batch of bytes; and the slot to go on from, 0 at the end."""
+        """Returns one batch of proposals from `from_slot` on, and the first slot of the next page (0: none)."""
         page: list[Proposal] = []
         size = 0
         for proposal in self.proposals(from_slot):
@@ -179,7 +172,7 @@ class Acceptor:
         return page, 0
 
     def batch(self, first: int, last: int) -> list[Entry]:
-        """The entries of `first`..`last`, all of which are held, as many as fit in a message, at least one."""
+        """Returns as many entries of `first`..`last` as fit into a message, but at least one. All must be present."""
         batch: list[Entry] = []
         size = 0
         for slot in range(first, last + 1):
@@ -190,9 +183,9 @@ class Acceptor:
             batch.append(entry)
         return batch
 
-    # -- the drain
+    # -- draining
     def write_records(self, behind: int) -> None:
-        """Complete the records: what was appended, and, if any go out or it is more than `behind`, what is chosen."""
+        """Records appended entries. Also records `chosen`, along with other records or if it lags by over `behind`."""
         self._write_fresh()
         if self.chosen > self._journalled_chosen + (0 if self.outbox.records else behind):
             self._write_chosen()
@@ -202,15 +195,15 @@ class Acceptor:
         self._journalled_chosen = self.chosen
 
     def chosen_unwritten(self) -> int:
-        """So many slots are known as chosen, but not yet in the journal."""
+        """Returns how many chosen slots the journal does not yet record as chosen."""
         return self.chosen - self._journalled_chosen
 
     def has_fresh(self) -> bool:
         return bool(self._fresh)
 
-    # -- inside
+    # -- internals
     def _write_fresh(self) -> None:
-        """What was appended is written under the ballot it was appended under, before another can be promised."""
+        """Records appended entries under their ballot. This must happen before another ballot is promised."""
         fresh, self._fresh = self._fresh, []
         while fresh:
             taken = self._fit(fresh)
@@ -239,7 +232,7 @@ class Acceptor:
 
     def _raise_chosen(self, up_to: int) -> None:
         for slot in range(self.chosen + 1, up_to + 1):
-            assert slot in self.entries, "a chosen slot without an entry"
+            assert slot in self.entries, "a chosen slot has no entry"
             self.ballots.pop(slot, None)
         self.chosen = max(self.chosen, up_to)
 
@@ -249,7 +242,7 @@ class Acceptor:
         elif isinstance(record, AcceptRecord):
             self.promised = max(self.promised, record.ballot)
             if held := self._untrimmed(record.entries):
-                assert held[0].slot > self.chosen, "an acceptance over what is chosen"
+                assert held[0].slot > self.chosen, "an accepted entry would overwrite a chosen one"
                 self._hold(record.ballot, held)
         elif isinstance(record, LearntRecord):
             if held := self._untrimmed(record.entries):

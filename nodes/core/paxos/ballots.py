@@ -1,12 +1,12 @@
-"""Ballots: one integer that orders all leaders of a group, `number * 256 + node`.
+"""A ballot is the integer `number * 256 + node`. Ballots order a group's leaders (Paxos Made Simple, section 2.2).
 
-*Invariants*: no two nodes share a ballot (P08); a node never uses one again, because it picks above its own durable
-promise and its promise of the new one is durable before it is used (P09). Paxos Made Simple 2.2.
+*Invariants*: no two nodes share a ballot (case P08). A node never reuses one, because it picks a ballot above its own
+durable promise, and durably promises the new ballot before using it (P09).
 """
 
 from __future__ import annotations
 
-CHOSEN = 1 << 62  # stands for the ballot of a value known to be chosen: nothing outranks it
+CHOSEN = 1 << 62  # a chosen value is reported under this ballot, which outranks all others
 
 
 def ballot_of(number: int, node: int) -> int:
@@ -18,5 +18,5 @@ def node_of(ballot: int) -> int:
 
 
 def next_ballot(above: int, node: int) -> int:
-    """The least ballot of `node` whose number is greater than that of `above`."""
+    """Returns the lowest ballot of `node` whose number is greater than that of `above`."""
     return ballot_of((above >> 8) + 1, node)

@@ -1,16 +1,13 @@
-"""The candidate: first a question that promises nothing (pre-vote), then phase 1 over all slots not known as chosen.
+"""A candidate runs a pre-vote, and then phase 1 for all slots that are not known to be chosen.
 
-`Preparing` decides which value each open slot must keep: that of the highest ballot among a majority of *complete*
-answers (P04, P17). Answers come in pages; an acceptor that has promised accepts nothing below, so its pages fit
-together whenever they are read.
+Each open slot keeps the value with the highest ballot among the *complete* answers of a majority (cases P04, P17).
+Answers arrive in pages. These are consistent, because an acceptor accepts no lower ballot after its promise.
 
-*Invariants*: an answer to another attempt or ballot is never counted (P12); an acceptor counts once (P13); every
-change of members that is found must be answered for by a majority of the new ones, too, before anybody leads, for
-they may have chosen more behind it; a slot that nobody holds gets nothing, so the log has no gaps (P16);
-whoever hears of a trimmed slot that it asked for leads not, for its value is to be had with a copy of a store alone.
-Paxos Made Simple 3.
-
-See docs/architecture/3-replicated-logs.md.
+*Invariants*: answers to other attempts or ballots never count (P12), and each acceptor counts once (P13). For every
+membership change that phase 1 finds, a majority of the new members must answer too, because they may have chosen later
+slots. An empty slot gets a no-op, so the log has no gaps (P16). A candidate that asked for a trimmed slot does not
+lead, because only a copy of a store can supply that value.
+See Paxos Made Simple, section 3, and docs/architecture/3-replicated-logs.md.
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ from nodes.core.paxos.messages import Ask, Message, Prepare, Promise, Proposal
 
 
 class Asking:
-    """The question of one attempt; `granted` by these nodes so far."""
+    """Tracks one pre-vote. `granted` holds the nodes that have agreed so far."""
 
     __slots__ = ("_chosen", "_members", "attempt", "granted")
 
@@ -43,18 +40,18 @@ class Asking:
 
 
 class Preparing:
-    """Phase 1 under `ballot`, over the slots from `from_slot` on."""
+    """Tracks phase 1 under `ballot`, for all slots from `from_slot` on."""
 
     __slots__ = ("_found", "_next_slot", "ballot", "from_slot")
 
     def __init__(self, ballot: int, from_slot: int, me: int) -> None:
         self.ballot = ballot
         self.from_slot = from_slot
-        self._next_slot = {me: 0}  # node -> what it is to tell next; 0: the answer is complete
+        self._next_slot = {me: 0}  # maps a node to the first slot of its next page, or to 0 after its last page
         self._found: dict[int, list[Proposal]] = {}
 
     def ask(self, members: Members) -> list[tuple[int, Message]]:
-        """The questions to those of the voters that were not asked yet."""
+        """Returns a Prepare for each voter that has not been asked yet."""
         new = [node for node in members.voters if node not in self._next_slot]
         self._next_slot.update(dict.fromkeys(new, self.from_slot))
         self._found.update({node: [] for node in new})
@@ -64,7 +61,7 @@ class Preparing:
         return [(node, Prepare(self.ballot, slot)) for node, slot in self._next_slot.items() if slot]
 
     def take_page(self, sender: int, page: Promise) -> bool:
-        """Is it the page that was waited for? Then it is kept."""
+        """Keeps the page and returns True if it is the next one expected from `sender`."""
         if page.from_slot != self._next_slot.get(sender) or 0 < page.next_slot <= page.from_slot:
             return False
         self._found[sender].extend(page.proposals)
@@ -72,11 +69,11 @@ class Preparing:
         return True
 
     def is_answered(self, members: Members) -> bool:
-        """By a majority of them, completely?"""
+        """Returns whether a majority of these members has sent all its pages."""
         return sum(self._next_slot.get(node) == 0 for node in members.voters) >= members.quorum
 
     def recovered(self, own: Iterable[Proposal], chosen: int) -> tuple[list[Entry], list[Entry]]:
-        """The entries above `chosen`, in slot order without gaps: those known to be chosen, and those to propose."""
+        """Returns the consecutive entries above `chosen` in two lists: those already chosen, and those to propose."""
         best: dict[int, Proposal] = {}
         complete = [found for node, found in self._found.items() if self._next_slot[node] == 0]
         for answer in (own, *complete):
@@ -87,7 +84,7 @@ class Preparing:
         first = chosen + 1
         while first in best and best[first].ballot == CHOSEN:
             first += 1
-        # An acceptor may have learnt more between two of its pages: what is chosen above that is proposed as it is.
+        # An acceptor may learn more between two pages. Chosen entries above an open slot are simply proposed again.
         return [best[slot].entry for slot in range(chosen + 1, first)], [
             best[slot].entry if slot in best else Entry(slot, 0, b"") for slot in range(first, max(best, default=0) + 1)
         ]

@@ -1,11 +1,9 @@
-"""The leader's side of phase 2: who has accepted what, what to send to whom, and whether it still leads.
+"""The leader runs phase 2 and tracks what each peer has accepted (Paxos Made Simple, section 3).
 
-It decides when a slot is chosen: when a majority has durably accepted it, and every slot before, under this one ballot
-(P10, P11); the own acceptance comes in as a durable slot like every other. A change of members counts from the slot
-behind it on; up to it those of before do. It is the whole state of one leadership and is thrown away with it.
+A slot is chosen when a majority has durably accepted it and all earlier slots under this ballot (cases P10, P11). The
+leader's own acceptance also counts only once it is durable. A membership change takes effect at the following slot.
 
-*Invariants*: `chosen` never falls. *Left out*: choosing out of order: a slot is reported as chosen with all before it.
-Paxos Made Simple 3.
+*Invariants*: `chosen` never decreases. *Left out*: choosing slots out of order.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from nodes.core.replicated_log import NEAR_ENTRIES, Timing
 
 
 class Peer:
-    """What the leader knows of one other member."""
+    """Holds what the leader knows about another member."""
 
     __slots__ = (
         "_run", "accepted", "durable_slot", "heard_ticks", "inflight", "inflight_bytes", "known_slot", "needs_store",
@@ -30,21 +28,21 @@ class Peer:
     )  # fmt: skip
 
     def __init__(self, chosen: int) -> None:
-        self.accepted = chosen  # every slot up to here is accepted there, or chosen without it
-        self.ranges: dict[int, int] = {}  # accepted above that, behind a hole: first -> last slot
+        self.accepted = chosen  # every slot up to this one is accepted by the peer, or chosen without it
+        self.ranges: dict[int, int] = {}  # the ranges (first -> last slot) that it accepted after a gap
         self.next_slot = chosen + 1
-        self.inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each batch sent, not answered
+        self.inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each unanswered batch
         self.inflight_bytes = 0
-        self.quiet_ticks = 0  # for so long no answer has moved `accepted` while one was waited for
+        self.quiet_ticks = 0  # how long the leader has waited for an answer that advances `accepted`
         self.heard_ticks = 0
         self.round = 0
-        self.needs_store = False  # it asked for entries that are gone here
-        self.durable_slot = 0  # what it is known to hold from slot 1 on
-        self.known_slot = 0  # up to there it knows for good what is chosen, as far as that changed the members
-        self._run = (0, 0)  # what it accepted last without a hole, first and last slot: it may join that
+        self.needs_store = False  # the peer asked for entries that the leader has trimmed
+        self.durable_slot = 0  # the peer holds all entries up to this slot
+        self.known_slot = 0  # the peer durably knows that the membership changes up to this slot are chosen
+        self._run = (0, 0)  # its latest accepted range without gaps, which may later extend `durable_slot`
 
     def on_accepted(self, first: int, last: int) -> None:
-        """It holds `first`..`last` durably under the leader's ballot."""
+        """Records that the peer has durably accepted `first`..`last` under the leader's ballot."""
         begun, ended = self._run
         self._run = (begun, max(ended, last)) if begun <= first <= ended + 1 else (first, last)
         self.on_holds(self.durable_slot)
@@ -58,12 +56,12 @@ class Peer:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def on_holds(self, slot: int) -> None:
-        """It is known to hold everything up to there."""
+        """Records that the peer holds all entries up to `slot`."""
         first, last = self._run
         self.durable_slot = max(self.durable_slot, slot, last if first <= slot + 1 else 0)
 
     def skip_to(self, chosen: int) -> None:
-        """What is chosen need not be accepted there any more: the peer learns it."""
+        """Stops sending chosen entries. The peer fetches them with Learn instead."""
         self._raise_accepted(chosen)
         self.next_slot = max(self.next_slot, self.accepted + 1)
 
@@ -76,8 +74,7 @@ class Peer:
                 self.accepted = max(self.accepted, self.ranges.pop(first))
 
     def waits(self) -> bool:
-        """Was it sent something that it has not answered? Also when that is chosen without it by now: until it answers
-        or the time is up, its share of the window is taken."""
+        """Returns whether a batch is unanswered. Even a chosen batch uses the window until its answer or timeout."""
         return bool(self.inflight) or self.accepted + 1 < self.next_slot
 
     def sent(self, entries: list[Entry]) -> None:
@@ -95,7 +92,7 @@ class Peer:
 
 
 class Leader:
-    """One leadership, under `ballot`."""
+    """Holds all state of one leadership, and is discarded when that ends."""
 
     __slots__ = (
         "_configurations",
@@ -114,7 +111,7 @@ class Leader:
     def __init__(
         self, ballot: int, me: int, configurations: list[Configuration], timing: Timing, chosen: int, first_own: int
     ) -> None:
-        """`configurations`: the members that count behind what is `chosen`, then those of slots that are not chosen."""
+        """`configurations` lists the members in effect after `chosen`, and then each change that is not chosen yet."""
         self.ballot = ballot
         self.peers: dict[int, Peer] = {}
         self._me = me
@@ -122,29 +119,29 @@ class Leader:
         self._first_own_slot = first_own
         self._follow_members(chosen)
         self.reads = ReadRounds()
-        self.heartbeat_due = True  # announce it
+        self.heartbeat_due = True  # the first heartbeat announces the leadership
         self._timing = timing
 
     # -- members
     @property
     def configuration(self) -> Configuration:
-        """The members that count for the slot behind what is chosen."""
+        """Returns the members in effect for the first slot that is not chosen."""
         return self._configurations[0]
 
     def is_settled(self, own_known_slot: int) -> bool:
-        """See ReplicatedLog."""
+        """Implements `ReplicatedLog.is_settled`."""
         known_slot = self._majority_of(own_known_slot, [peer.known_slot for peer in self._voting])
         return len(self._configurations) == 1 and known_slot >= self.configuration.slot
 
     @property
     def is_dismissed(self) -> bool:
-        """Is this node no voter any more?"""
+        """Returns whether this node is no longer a voter."""
         return not self._is_voter
 
     def change(self, slot: int, members: Members, chosen: int) -> None:
-        """`members` count behind `slot`, where they are to be appended; ChangeRefused if that cannot be, or not now."""
+        """Registers a change that will be appended at `slot`. Raises ChangeRefused if it is unsafe or too early."""
         if len(self._configurations) > 1 or chosen < self._first_own_slot:
-            raise ChangeRefused("what changed the members last is not chosen yet, or nothing under this ballot is")
+            raise ChangeRefused("the last membership change or the first entry of this ballot is not chosen yet")
         check_change(self.configuration.members, members, self._me)
         self._configurations.append(Configuration(slot, members))
         self._follow_members(chosen)
@@ -158,19 +155,19 @@ class Leader:
         self._is_voter, self._quorum = self._me in voters, self.configuration.members.quorum
 
     def _majority_of(self, own: int, others: list[int]) -> int:
-        """The largest value that a majority of the voters has reached."""
+        """Returns the largest value that a majority of the voters has reached."""
         values = sorted([own, *others] if self._is_voter else others, reverse=True)
         return values[self._quorum - 1]
 
     def is_near(self, node: int, last_slot: int) -> bool:
-        """Is it heard, and known to lack but a few entries?"""
+        """Returns whether the peer was heard recently and lags by at most NEAR_ENTRIES."""
         return self.is_heard(node) and self.peers[node].durable_slot >= max(1, last_slot - NEAR_ENTRIES)
 
     def is_heard(self, node: int) -> bool:
         return node in self.peers and self.peers[node].heard_ticks <= self._timing.election_min
 
     def heirs(self) -> list[int]:
-        """The other voters: first those who are heard, of them first who holds most."""
+        """Returns the other voters, preferring those that were heard recently, and then the longest logs."""
 
         def rank(node: int) -> tuple[bool, int, int]:
             return self.is_heard(node), self.peers[node].durable_slot, -node
@@ -180,7 +177,7 @@ class Leader:
 
     # -- accepting
     def accepts(self, acceptor: Acceptor) -> Iterator[tuple[int, Accept]]:
-        """To each peer all that it was not sent and that may be under way to it. Equal messages are one object."""
+        """Yields each peer's unsent entries as far as its window allows. Equal messages share one object."""
         made: dict[int, Accept] = {}
         for node, peer in self.peers.items():
             while self._may_send(peer, acceptor.last_slot):
@@ -192,10 +189,10 @@ class Leader:
                 yield node, message
 
     def chosen(self, own_durable: int, before: int) -> int:
-        """The last slot that a majority has accepted, with all before it; `before` is what was known."""
+        """Returns the slot up to which a majority has accepted all entries. `before` is the previous value."""
         chosen = max(before, self._majority_of(own_durable, [peer.accepted for peer in self._voting]))
         while len(self._configurations) > 1 and chosen >= self._configurations[1].slot:
-            chosen = self._configurations[1].slot  # what lies behind is for the new members to choose
+            chosen = self._configurations[1].slot  # the new members choose all later slots
             del self._configurations[0]
             self._follow_members(chosen)
             chosen = max(chosen, self._majority_of(own_durable, [peer.accepted for peer in self._voting]))
@@ -214,14 +211,14 @@ class Leader:
         return self.heartbeat_due or self.reads.has_asked
 
     def begin_round(self, chosen: int) -> int:
-        """The round of a heartbeat that leaves now: a new one if anybody waits for it."""
+        """Returns the round of the next heartbeat. Starts a new round if any token waits for one."""
         self.heartbeat_due = False
         if self.reads.has_asked:
             self.reads.begin(max(chosen, self._first_own_slot))
         return self.reads.round
 
     def confirmed(self, delivered: int) -> list[int]:
-        """The tokens of the rounds that a majority has answered, once their read index is delivered. Taken once."""
+        """Removes and returns the tokens whose round a majority has answered and whose read index is delivered."""
         if not self.reads.is_running:
             return []
         answered = self._majority_of(self.reads.round, [peer.round for peer in self._voting])
@@ -229,7 +226,7 @@ class Leader:
 
     # -- time
     def tick(self, now: int) -> bool:
-        """The tick `now`; False: no majority was heard of for an election time-out, so this leadership is over."""
+        """Returns False if no majority has answered within an election timeout, which ends this leadership."""
         self.heartbeat_due |= self._timing.is_beat(now)
         for peer in self.peers.values():
             peer.heard_ticks += 1

@@ -1,12 +1,10 @@
-"""The learner: hands out what is chosen, in order, and fetches what is missing.
+"""The learner delivers chosen entries in order, and tracks the members that they name (Paxos Made Simple, section 3).
 
-It decides when an entry is delivered: chosen, durable here, and everything before it delivered (P14). An entry that
-stands behind one of a newer epoch is delivered as nothing, so that a leader's own first entry ends all older epochs
-(docs/architecture/3-replicated-logs.md). Holes are asked for from the leader, one page at a time. Paxos Made Simple 3.
+An entry is delivered when it is chosen and durable here, and all earlier ones are delivered (case P14). An entry that
+follows one of a newer epoch is delivered as a no-op, so a leader's first entry ends all older epochs
+(docs/architecture/3-replicated-logs.md). Missing entries are fetched from the leader, one page at a time.
 
-It also knows the members as of what was handed out.
-
-*Invariants*: slots are delivered once, without gaps; the epoch of what is delivered with data never falls.
+*Invariants*: each slot is delivered once, without gaps. The epochs of entries delivered with data never decrease.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from nodes.core.replicated_log import Point
 
 
 class Learner:
-    """`delivered` slots are handed out; `epoch` is the newest among them."""
+    """`delivered` is the last delivered slot, and `epoch` is the newest epoch up to it."""
 
     __slots__ = ("_acceptor", "_ask_again_at", "_retransmit", "configuration", "delivered", "epoch")
 
@@ -31,12 +29,11 @@ class Learner:
         self.configuration = configuration
 
     def deliverable(self) -> int:
-        """The last slot that may be delivered now."""
+        """Returns the last slot that may be delivered now."""
         return min(self._acceptor.chosen, self._acceptor.outbox.durable_slot())
 
     @property
     def lacks_store(self) -> bool:
-        """See ReplicatedLog."""
         return self.delivered < self._acceptor.first_slot - 1
 
     def has_more(self) -> bool:
@@ -57,24 +54,24 @@ class Learner:
             if entry.data.startswith(MARK):
                 self.configuration = newer(self.configuration, Configuration(slot, decode_members(entry.data)))
             entries.append(entry)
-        assert epoch >= self.epoch, "the epoch of what is delivered fell"
+        assert epoch >= self.epoch, "the delivered epoch must not decrease"
         self.delivered, self.epoch = last, epoch
         return entries
 
     def install(self, applied: Point, known: Configuration | None) -> None:
-        """The store has everything up to there."""
+        """Continues after the applied slot of an installed store."""
         self.delivered, self.epoch = applied
         if known is not None:
             self.configuration = newer(self.configuration, known)
 
     def configurations(self, above: list[Entry]) -> list[Configuration]:
-        """The members that count for the slot behind what is chosen; and behind these every change that is among the
-        entries `above`, of consecutive slots, and would take effect."""
+        """Returns the members in effect after the chosen prefix, followed by each change that would take effect among
+        the consecutive entries `above` that prefix."""
         held = [self._acceptor.entries[slot] for slot in range(self.delivered + 1, self._acceptor.chosen + 1)]
         found, epoch = [self.configuration], self.epoch
         for entry in (*held, *above):
             if entry.epoch < epoch:
-                continue  # applied as nothing
+                continue  # this entry is delivered as a no-op
             epoch = entry.epoch
             if entry.data.startswith(MARK) and entry.slot > found[-1].slot:
                 if entry.slot <= self._acceptor.chosen:
@@ -83,13 +80,13 @@ class Learner:
         return found
 
     def should_ask(self, chosen: int, now_ticks: int) -> bool:
-        """`chosen` slots are chosen: is something missing here that has not just been asked for?"""
+        """Returns whether entries up to `chosen` are missing and were not requested recently."""
         if self._acceptor.chosen >= chosen or now_ticks < self._ask_again_at:
             return False
         self._ask_again_at = now_ticks + self._retransmit
         return True
 
     def on_chosen(self, entries: list[Entry]) -> None:
-        """An answer came; the next page may be asked for at once."""
+        """Learns a page of entries, and allows the next request at once."""
         self._acceptor.learn(entries)
         self._ask_again_at = 0

@@ -1,14 +1,13 @@
-"""One member of a Multi-Paxos group: its roles, and what each message does to them.
+"""Connects the roles of one Multi-Paxos member and handles its messages (docs/architecture/3-replicated-logs.md).
 
-It decides who may lead. A follower that hears no leader for a random time-out asks whether others miss it too
-(pre-vote); with a majority behind it, it runs phase 1 over everything not known to be chosen, proposes again what it
-found, then nothing, as its own first entry; then it leads.
+A follower that hears no leader for a random timeout starts a pre-vote. If a majority agrees, it runs phase 1 for all
+slots not known to be chosen. It then proposes the entries that it found, appends a no-op, and leads.
 
-*Invariants*: a message under a ballot below the promised one changes nothing; a leader that learns of a higher ballot
-is one no longer; a ballot leaves this node only when the promise of it is durable here; nobody leads who lacks what a
-member of its majority has trimmed. Members count from the slot behind the entry that names them on; who has that
-entry delivered as a voter may ask for the lead. *Left out*: leases. Lamport, Paxos Made Simple; Chandra et al.,
-Paxos Made Live.
+*Invariants*: a message with a ballot below the promised one changes nothing. A leader steps down when it learns of a
+higher ballot. A node sends its ballot only after it has durably promised it. A node cannot lead if it lacks entries
+that a member of its majority has trimmed. A membership change takes effect at the following slot, and a new voter may
+stand for election once it has delivered that change.
+*Left out*: leases. See Lamport, Paxos Made Simple, and Chandra et al., Paxos Made Live.
 """
 
 from __future__ import annotations
@@ -42,13 +41,11 @@ from nodes.core.paxos.messages import (
 from nodes.core.replicated_log import START, Point, ReplicatedLog, Timing
 from nodes.ids import MAX_NODE
 
-SOON_TICKS = 4  # the longest wait for an election that has a reason, such as the leader's broken connection
+SOON_TICKS = 4  # the longest election timeout after a sign of trouble, such as a broken connection to the leader
 NEVER = 1 << 30  # ticks
 
 
 class Member(ReplicatedLog):
-    """The roles of this folder, wired by their messages."""
-
     def __init__(
         self,
         me: int,
@@ -72,15 +69,15 @@ class Member(ReplicatedLog):
         self._role: Asking | Preparing | Leader | None = None
         self._leader: int | None = None
         self._reads: list[tuple[int, bool]] = []
-        self._seen = self._acceptor.promised  # the highest ballot heard of: the next own one is above
+        self._seen = self._acceptor.promised  # the highest ballot seen; this node's next ballot must exceed it
         self._now_ticks = 0
-        self._heard_ticks = NEVER  # since a live leader was heard
+        self._heard_ticks = NEVER  # the time since the last message from a leader
         self._handed_over = False
         self._wait_ticks = rng.randint(1, 3) if eager else self._timeout()
         self._resend_ticks = 0
         self._clocks_ms = {me: 0}
         self._unanswered: Heartbeat | None = None
-        self._answered = (0, 0)  # the newest ballot of which a heartbeat was answered, and its round
+        self._answered = (0, 0)  # (ballot, round) of the last answered heartbeat
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             Ask: self._on_ask,
             AskReply: self._on_ask_reply,
@@ -96,7 +93,7 @@ class Member(ReplicatedLog):
             TakeOver: self._on_take_over,
         }
 
-    # -- the follower: time-outs and leaders
+    # -- following
     def _timeout(self) -> int:
         return self._rng.randint(self._timing.election_min, self._timing.election_max)
 
@@ -104,7 +101,7 @@ class Member(ReplicatedLog):
         self._wait_ticks = min(self._wait_ticks, self._rng.randint(1, ticks))
 
     def _follow(self, leader: int | None) -> None:
-        """Be a follower, of `leader` if one is known; a leadership held until now ends unconfirmed."""
+        """Becomes a follower of `leader`, if one is known. If this node was leading, its waiting reads fail."""
         if isinstance(self._role, Leader):
             self._reads.extend((token, False) for token in self._role.reads.all_tokens())
         self._role = None
@@ -126,15 +123,15 @@ class Member(ReplicatedLog):
         role = self._role
         if isinstance(role, Preparing | Leader) and role.ballot == message.ballot < message.promised:
             self._follow(None)
-            self._wait_at_most(SOON_TICKS)  # a rival that lives is heard of before; an old promise is only outbid
+            self._wait_at_most(SOON_TICKS)  # a live rival is heard before then; an old promise is simply outbid
 
-    # -- the question
+    # -- pre-vote
     @property
     def _members(self) -> Members:
         return self._learner.configuration.members
 
     def _may_stand(self) -> bool:
-        """A voter; or one that was removed and not told so by a leader yet: others may lack what it has let go of."""
+        """Voters may stand. So may a removed member that still runs, because others may lack entries it has trimmed."""
         return self._me in self._members.voters + self._members.former and not self._learner.lacks_store
 
     def _ask(self) -> None:
@@ -150,7 +147,7 @@ class Member(ReplicatedLog):
     def _on_ask(self, sender: int, message: Ask) -> None:
         misses_leader = self._heard_ticks >= self._timing.election_min or sender == self._leader
         is_behind = message.chosen < self._acceptor.first_slot - 1
-        # A leader that asks leads no more.
+        # A leader that starts a pre-vote has stepped down, so its followers may grant it.
         granted = misses_leader and not is_behind and not isinstance(self._role, Leader)
         self._send(sender, AskReply(message.attempt, granted, self._acceptor.promised))
 
@@ -168,7 +165,7 @@ class Member(ReplicatedLog):
 
     # -- phase 1
     def _prepare(self) -> None:
-        """Promise oneself a new ballot, which leaves this node when that is durable."""
+        """Promises a new ballot to this node itself. Prepare is sent once that promise is durable."""
         ballot = next_ballot(max(self._seen, self._acceptor.promised), self._me)
         self._follow(None)
         self._acceptor.promise(ballot)
@@ -205,7 +202,7 @@ class Member(ReplicatedLog):
     def _lead_if_prepared(self, role: Preparing) -> None:
         if self._outbox.durable_ballot != role.ballot or not role.is_answered(self._members):
             return
-        assert self._acceptor.promised == role.ballot, "a candidate that promised itself away"
+        assert self._acceptor.promised == role.ballot, "the candidate has promised another ballot"
         learnt, again = role.recovered(self._acceptor.proposals(role.from_slot), self._acceptor.chosen)
         for configuration in self._learner.configurations(learnt + again):
             if not role.is_answered(configuration.members):
@@ -214,7 +211,7 @@ class Member(ReplicatedLog):
         self._lead(role, learnt, again)
 
     def _lead(self, role: Preparing, learnt: list[Entry], again: list[Entry]) -> None:
-        """Phase 1 is complete: keep what must be kept, then the own first entry."""
+        """Completes phase 1: proposes the recovered entries again, and appends this leader's no-op."""
         self._acceptor.learn(learnt)
         configurations = self._learner.configurations(again)
         for entry in again:
@@ -226,7 +223,7 @@ class Member(ReplicatedLog):
 
     def _on_take_over(self, sender: int, message: TakeOver) -> None:
         if message.ballot == self._acceptor.promised and sender == self._leader and self._may_stand():
-            self._handed_over = sender in self._members.voters  # else it went because it had to
+            self._handed_over = sender in self._members.voters  # a removed leader had no choice but to go
             self._prepare()
 
     # -- phase 2
@@ -241,7 +238,7 @@ class Member(ReplicatedLog):
         self._acceptor.learn_accepted(message.ballot, message.chosen)
 
     def _obeys(self, sender: int, ballot: int) -> bool:
-        """Is it from a leader whose ballot nothing promised here is above? Then it is the leader."""
+        """Follows the sender and returns True if it owns `ballot` and no higher ballot is promised here."""
         if node_of(ballot) != sender:
             return False
         if ballot < self._acceptor.promised:
@@ -264,15 +261,14 @@ class Member(ReplicatedLog):
         self._end_if_dismissed(role)
 
     def _end_if_dismissed(self, role: Leader) -> None:
-        """Who is no voter any more, by what a leader of before had begun, leads until the others can do without.
-
-        It asks one of them to take over: else others who were removed, and do not know, might be faster each time."""
+        """If an earlier leader's change has removed this one, it leads until that change is settled. It then hands
+        over, because otherwise other removed nodes that do not know of their removal could win every election."""
         if role.is_dismissed and role.is_settled(self._learner.delivered):
             self._hand_over(role)
             self._follow(None)
 
     def _hand_over(self, role: Leader, to: int | None = None) -> None:
-        """To `to`, or the best heir; nothing if there is none."""
+        """Asks `to`, or the best successor, to take over. Does nothing if there is no such voter."""
         heirs = role.heirs()
         heir = to or next(iter(heirs), None)
         if heir in heirs:
@@ -296,8 +292,8 @@ class Member(ReplicatedLog):
         self._learn_up_to(sender, message.chosen)
 
     def _answer(self, heartbeat: Heartbeat) -> None:
-        """At once if it begins a round, for reads wait for it; else in the tick in which this node beats itself, or
-        when the next one comes, should this node be slower than its leader."""
+        """Answers a heartbeat. A new round is answered at once, because reads wait for it. Other answers wait for this
+        node's own heartbeat tick, or for the next heartbeat if this node is slower than its leader."""
         self._unanswered, self._answered = None, (heartbeat.ballot, heartbeat.round)
         clock_ms, chosen = self._clocks_ms[self._me], self._learner.deliverable()
         self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._answered, clock_ms, chosen))

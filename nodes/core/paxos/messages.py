@@ -1,7 +1,7 @@
-"""The messages and journal records of Multi-Paxos: the title page of this folder.
+"""Defines the messages and journal records of Multi-Paxos. Start reading this folder here.
 
                 candidate / leader                                acceptor (every member)
-    question    Ask(attempt)               ───>   AskReply(attempt, granted, promised)
+    pre-vote    Ask(attempt)               ───>   AskReply(attempt, granted, promised)
     phase 1     Prepare(ballot, from)      ───>   Promise(ballot, from, one page, next)   durable first
     phase 2     Accept(ballot, entries)    ───>   Accepted(ballot, first, last)           durable first
     every beat  Heartbeat(ballot, round)   ───>   HeartbeatReply(ballot, round, clock)
@@ -9,7 +9,7 @@
     learning    Chosen(entries, chosen)    <───   Learn(from)
     hand over   TakeOver(ballot)           ───>   starts phase 1 at once
 
-Every ballot is an integer (`ballots.py`). Slots count from 1. Paxos Made Simple 2.2 and 3.
+Ballots are integers (ballots.py), and slots count from 1. See Lamport, Paxos Made Simple, sections 2.2 and 3.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from nodes.core.membership import Joined
 
 
 class Proposal(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What an acceptor holds at a slot: the entry and the ballot under which it was accepted last."""
+    """Holds an acceptor's entry for a slot, and the last ballot under which it was accepted."""
 
     ballot: int
     entry: Entry
 
 
 class Ask(msgspec.Struct, array_like=True, frozen=True, tag=150):
-    """Would you follow me, who knows `chosen` slots to be chosen? It promises and changes nothing (pre-vote)."""
+    """Requests a pre-vote, which changes no state. The sender knows all slots up to `chosen` to be chosen."""
 
     attempt: int
     chosen: int
 
 
 class AskReply(msgspec.Struct, array_like=True, frozen=True, tag=151):
-    """`granted`: no live leader was heard of within the least election time-out, and what the asker would ask for in
-    phase 1 has not been let go of here."""
+    """Answers a pre-vote. It is `granted` if the sender has heard no leader within the minimum election timeout, and
+    still has all entries that the candidate would ask for in phase 1."""
 
     attempt: int
     granted: bool
@@ -44,15 +44,15 @@ class AskReply(msgspec.Struct, array_like=True, frozen=True, tag=151):
 
 
 class Prepare(msgspec.Struct, array_like=True, frozen=True, tag=152):
-    """Promise me `ballot`, and tell what you accepted from `from_slot` on, one page an answer."""
+    """Asks for a promise of `ballot`, and for one page of the entries accepted from `from_slot` on."""
 
     ballot: int
     from_slot: int
 
 
 class Promise(msgspec.Struct, array_like=True, frozen=True, tag=153):
-    """One page of what is held from `from_slot` on; `next_slot` 0: the answer is complete. Up to `trimmed` all slots
-    are chosen and their entries gone from here: that nothing is told of them does not mean that they are free."""
+    """Carries one page of proposals. `next_slot` is 0 on the last page. The slots up to `trimmed` are chosen and their
+    entries are dropped, so their absence does not mean that they are free."""
 
     ballot: int
     from_slot: int
@@ -62,7 +62,7 @@ class Promise(msgspec.Struct, array_like=True, frozen=True, tag=153):
 
 
 class Accept(msgspec.Struct, array_like=True, frozen=True, tag=154):
-    """Entries of consecutive slots under `ballot`; the sender knows all slots up to `chosen` to be chosen."""
+    """Proposes consecutive entries under `ballot`, and reports that all slots up to `chosen` are chosen."""
 
     ballot: int
     chosen: int
@@ -70,7 +70,7 @@ class Accept(msgspec.Struct, array_like=True, frozen=True, tag=154):
 
 
 class Accepted(msgspec.Struct, array_like=True, frozen=True, tag=155):
-    """The slots `first`..`last` are durably accepted here under `ballot`."""
+    """Confirms that the sender has durably accepted the slots `first`..`last` under `ballot`."""
 
     ballot: int
     first: int
@@ -78,7 +78,7 @@ class Accepted(msgspec.Struct, array_like=True, frozen=True, tag=155):
 
 
 class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=156):
-    """I lead under `ballot`. `round` is 1 when that is announced, and rises with each round that reads wait for."""
+    """Asserts leadership under `ballot`. `round` rises with each round that reads wait for."""
 
     ballot: int
     chosen: int
@@ -86,7 +86,7 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=156):
 
 
 class HeartbeatReply(msgspec.Struct, array_like=True, frozen=True, tag=157):
-    """When round `round` came I had promised nothing above `ballot`; `clock_ms` is this node's wall clock."""
+    """Confirms that the sender had promised nothing above `ballot` when `round` arrived, and reports its wall clock."""
 
     ballot: int
     round: int
@@ -95,58 +95,58 @@ class HeartbeatReply(msgspec.Struct, array_like=True, frozen=True, tag=157):
 
 
 class Refused(msgspec.Struct, array_like=True, frozen=True, tag=158):
-    """A message under `ballot` came too late: `promised` is above it."""
+    """Rejects a message under `ballot`, because the sender has `promised` a higher one."""
 
     ballot: int
     promised: int
 
 
 class Learn(msgspec.Struct, array_like=True, frozen=True, tag=159):
-    """Send me the chosen entries from `from_slot` on."""
+    """Asks for the chosen entries from `from_slot` on."""
 
     from_slot: int
 
 
 class Chosen(msgspec.Struct, array_like=True, frozen=True, tag=160):
-    """Consecutive chosen entries, as many as fit; the sender knows `chosen` slots to be chosen."""
+    """Carries one page of consecutive chosen entries, and reports that all slots up to `chosen` are chosen."""
 
     entries: list[Entry]
     chosen: int
 
 
 class TakeOver(msgspec.Struct, array_like=True, frozen=True, tag=161):
-    """The leader of `ballot` asks you to take its place now."""
+    """The leader of `ballot` asks the receiver to take over at once."""
 
     ballot: int
 
 
 class PromiseRecord(msgspec.Struct, array_like=True, frozen=True, tag=180):
-    """Nothing below `ballot` is promised or accepted from here on."""
+    """Records that this acceptor no longer promises or accepts anything below `ballot`."""
 
     ballot: int
 
 
 class AcceptRecord(msgspec.Struct, array_like=True, frozen=True, tag=181):
-    """`entries` are accepted under `ballot`, which is promised by it."""
+    """Records that `entries` are accepted under `ballot`, which also promises that ballot."""
 
     ballot: int
     entries: list[Entry]
 
 
 class ChosenRecord(msgspec.Struct, array_like=True, frozen=True, tag=182):
-    """What is held at each slot up to `up_to` is chosen. Written lazily: a hint that shortens phase 1."""
+    """Records that the entries up to `up_to` are chosen. This hint shortens phase 1, and is written lazily."""
 
     up_to: int
 
 
 class LearntRecord(msgspec.Struct, array_like=True, frozen=True, tag=183):
-    """Chosen entries of consecutive slots; what is held at each slot before the first is chosen too."""
+    """Records consecutive chosen entries, which implies that all earlier entries are chosen too."""
 
     entries: list[Entry]
 
 
 class Trimmed(msgspec.Struct, array_like=True, frozen=True, tag=184):
-    """Record: the slots up to `slot` are chosen and in the store; `epoch` is the newest of their entries."""
+    """Records that the slots up to `slot` are chosen and in the store. `epoch` is the newest epoch among them."""
 
     slot: int
     epoch: int

@@ -1,7 +1,7 @@
-"""What waits for the disk: records not yet durable, and the messages that may not leave before them.
+"""Tracks the records that are not durable yet, and holds back the messages that depend on them.
 
-*Invariants*: a promise leaves with the records it rests on or after they are durable, also when they went out with an
-earlier drain; a slot counts as durable only when every record that touches it or a slot below it is.
+*Invariants*: a promise is drained together with the records that it depends on, or after they are durable. A slot
+counts as durable only when all records for that slot and for lower ones are durable.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ NO_SLOT = 1 << 62
 
 
 class Outbox:
-    """Gathers the effects of one replica between two drains. `ballot` is the promise that the records gave."""
+    """Collects a replica's effects between two drains. `ballot` is the promise recovered from the journal."""
 
     __slots__ = (
         "_durable_mark",
@@ -42,12 +42,12 @@ class Outbox:
         self._held: deque[tuple[int, list[tuple[int, Message]]]] = deque()
 
     def touch(self, slot: int) -> None:
-        """An entry at `slot` is, or will be before the next drain, in a record."""
+        """Notes that the next drain has a record with an entry at `slot`."""
         if slot < self._low_slot:
             self._low_slot = slot
 
     def durable_slot(self) -> int:
-        """Every entry held at or below this slot is durable."""
+        """Returns the slot up to which all held entries are durable."""
         low_slot = self._low_slot
         for _, low, _ in self._pending:
             if low < low_slot:
@@ -55,12 +55,12 @@ class Outbox:
         return low_slot - 1
 
     def on_durable(self, mark: int) -> None:
-        assert mark <= self._mark, "the journal made durable what was never given to it"
+        assert mark <= self._mark, "this mark was never handed to the journal"
         while self._pending and self._pending[0][0] <= mark:
             self._durable_mark, _, self.durable_ballot = self._pending.popleft()
 
     def drain_into(self, effects: LogEffects, ballot: int) -> None:
-        """Hand over everything; `ballot` is the one promised once the records are durable."""
+        """Moves the collected effects into `effects`. `ballot` is promised once their records are durable."""
         self._release(effects)
         effects.sends.extend(self.sends)
         self.sends = []
@@ -70,16 +70,16 @@ class Outbox:
             self._pending.append((self._mark, self._low_slot, ballot))
             self._low_slot = NO_SLOT
         if self.promises:
-            self._part_with_promises(effects)
+            self._drain_promises(effects)
         assert self._low_slot == NO_SLOT, "an entry was touched without a record"
 
     def has_any(self) -> bool:
         return bool(self.records or self.sends or self.promises or self._held_are_free())
 
-    def _part_with_promises(self, effects: LogEffects) -> None:
+    def _drain_promises(self, effects: LogEffects) -> None:
         if effects.mark or self._durable_mark == self._mark:
             effects.promises.extend(self.promises)
-        else:  # they rest on records of an earlier drain, whose sync this drain would not wait for
+        else:  # the promises depend on records of an earlier drain, and this drain would not wait for their sync
             self._held.append((self._mark, self.promises))
         self.promises = []
 

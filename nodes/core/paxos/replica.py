@@ -1,8 +1,7 @@
-"""One replica of a Multi-Paxos log, as `ReplicatedLog` wants it: events in, effects out.
+"""Implements `ReplicatedLog` with Multi-Paxos. member.py runs the protocol, and this module assembles the drains.
 
-It decides nothing of the protocol (`member.py` does), only what a drain holds and in which order. *Invariants*: the
-epoch shown is the highest ballot whose promise is durable here, so it does not fall over a restart; what is known as
-chosen is journalled beside other records, or alone at most once a heartbeat.
+*Invariants*: the reported epoch is the highest durably promised ballot, so a restart cannot lower it. The chosen slot
+is journalled together with other records, or on its own at most once per heartbeat.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from nodes.core.paxos.leader import Leader
 from nodes.core.paxos.member import NEVER, SOON_TICKS, Member
 from nodes.core.replicated_log import LogEffects, NotLeader, Point
 
-CHOSEN_UNWRITTEN = 64  # slots: so far the journal may trail in what is chosen before it gets a record of its own
+CHOSEN_UNWRITTEN = 64  # once the journal's chosen slot lags by this many slots, it gets a record of its own
 
 
 class PaxosReplica(Member):
-    """See `ReplicatedLog`; the epoch is the ballot. ValueError for members that are no node numbers 1..255."""
+    """The epoch is the ballot. The constructor raises ValueError unless all members are node numbers 1..255."""
 
-    # -- what happened
+    # -- events
     def tick(self, clock_ms: int) -> None:
         self._now_ticks += 1
         self._heard_ticks += 1
@@ -64,13 +63,13 @@ class PaxosReplica(Member):
         self._heard_ticks = NEVER
         self._wait_at_most(SOON_TICKS)
 
-    # -- what is asked
+    # -- requests
     def propose(self, data: bytes, epoch: int) -> int:
         role = self._role
         if not isinstance(role, Leader) or role.ballot != epoch:
             raise NotLeader(self.leader)
         if not data:
-            raise ValueError("an entry without data is nothing, and nothing is not proposed")
+            raise ValueError("a proposed entry must have data")
         slot = self._acceptor.last_slot + 1
         self._acceptor.append(Entry(slot, epoch, data))
         return slot
@@ -95,17 +94,17 @@ class PaxosReplica(Member):
             self._hand_over(role, to)
 
     def decline(self, sender: int) -> None:
-        """Nothing: a leader that asked to be replaced goes on until it is."""
+        """Does nothing, because a Paxos leader keeps serving until its successor has taken over."""
 
     def compact(self, slot: int) -> None:
-        assert slot <= self._learner.delivered, "what is not delivered is still needed"
+        assert slot <= self._learner.delivered, "undelivered entries must not be compacted"
         if slot >= self._acceptor.first_slot:
             self._acceptor.trim(slot)
 
     def install(self, applied: Point, epoch: int, known: Configuration | None = None) -> None:
-        assert not self.leads, "a leader has everything"
-        assert applied.slot > self._learner.delivered, "an older store than the own one is of no use"
-        assert applied.slot >= self._acceptor.first_slot - 1, "what lies between is nowhere here"
+        assert not self.leads, "a leader must not install a store"
+        assert applied.slot > self._learner.delivered, "the store must be newer than the current one"
+        assert applied.slot >= self._acceptor.first_slot - 1, "the store would leave a gap before the log"
         self._acceptor.install(applied)
         self._learner.install(applied, known)
 
@@ -124,7 +123,7 @@ class PaxosReplica(Member):
         effects.reads, self._reads = self._reads, []
         return effects
 
-    # -- what is seen
+    # -- queries
     @property
     def leads(self) -> bool:
         return isinstance(self._role, Leader)
@@ -165,7 +164,7 @@ class PaxosReplica(Member):
 
     @property
     def highest_slot(self) -> int:
-        return self._acceptor.last_slot  # nothing is ever cut
+        return self._acceptor.last_slot  # Paxos never truncates its log
 
     @property
     def lacks_store(self) -> bool:

@@ -1,11 +1,11 @@
-"""The candidate, in its two halves: the pre-candidate only asks whether it could win, the candidate asks for votes.
+"""Runs Raft elections. A pre-candidate asks whether it could win, and only then does a candidate ask for votes.
 
-A pre-vote changes nothing anywhere, so a node that was cut off disturbs nobody when it comes back: its term did not
-grow (case R11). Requests are repeated to those that have not answered; when the time-out passes, it starts over.
+A pre-vote changes no state, so a partitioned node keeps its term and disturbs nobody when it returns (case R11). Both
+roles resend unanswered requests, and start over after an election timeout.
 
-*Invariants*: a term is begun only by who was told by a majority that it could win, or whom the leader asked to; the
-own vote counts when it is durable; a request for votes leaves when term, vote and the log it speaks of are durable.
-The paper, section 5.2; the dissertation, sections 9.6 and 3.10.
+*Invariants*: a node starts a term only after it has won a pre-vote, or at the leader's request. Its own vote counts
+once it is durable. It sends RequestVote only when its term, its vote and the log that it describes are durable.
+See the Raft paper, section 5.2, and the dissertation, sections 9.6 and 3.10.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Campaign(Role, ABC):
-    """Asking everybody, counting the answers, asking again."""
+    """Asks all voters, counts their answers, and resends unanswered requests."""
 
     __slots__ = ("_answers", "_asked_at")
 
@@ -45,17 +45,17 @@ class Campaign(Role, ABC):
 
     @abstractmethod
     def _request(self, peer: int) -> None:
-        """Ask one peer."""
+        """Sends this role's request to one peer."""
 
     def _count(self, voter: int, granted: bool) -> bool:
-        """Take one answer; is there a majority now?"""
+        """Records an answer and returns whether a majority has now agreed."""
         members = self.replica.members
         self._answers[voter] = granted
         return sum(self._answers.get(each, False) for each in members.voters) >= members.quorum
 
 
 class PreCandidate(Campaign):
-    """Asks, in its present term, who would vote for it in the next."""
+    """Stays in its current term and asks which voters would elect it in the next one."""
 
     __slots__ = ()
 
@@ -78,7 +78,7 @@ class PreCandidate(Campaign):
             self.replica.stand(transfer=False)
 
     def yield_to(self, other: int) -> None:
-        """Of two that could both win only the one with the smaller number goes on, so that they split no votes."""
+        """Withdraws in favour of a viable pre-candidate with a smaller node number, to avoid a split vote."""
         if other < self.replica.me:
             self.replica.follow(self.replica.term, None)
 
@@ -88,7 +88,7 @@ class PreCandidate(Campaign):
 
 
 class Candidate(Campaign):
-    """Has begun a new term and voted for itself in it. `transfer`: the leader of the term before asked for it."""
+    """Starts a new term and votes for itself. `transfer` means that the previous leader asked for the election."""
 
     __slots__ = ("_transfer",)
 
@@ -114,7 +114,7 @@ class Candidate(Campaign):
     def _take_vote(self, voter: int, granted: bool) -> None:
         if not self._count(voter, granted):
             return
-        # The promises of others leave only after our own vote is durable, but one of them may overtake `on_durable`.
+        # Other nodes vote only after our own vote is durable, but their votes may arrive before `on_durable`.
         if self.replica.outbox.term_is_durable:
             self.replica.lead()
 

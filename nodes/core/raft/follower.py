@@ -1,12 +1,12 @@
-"""The follower: takes the leader's log, answers its heartbeats, stands for election when the leader is silent.
+"""A Raft follower copies the leader's log, answers its heartbeats, and starts an election when it falls silent.
 
-A heartbeat that begins a round is answered at once, for reads wait for it. Any other only keeps the leadership alive:
-its answer leaves in the tick in which the groups of this node beat, in one message with all they have to say; or when
-the next one comes, should this node be slower than its leader.
+A heartbeat that starts a read round is answered at once, because reads wait for it. Other heartbeats only keep the
+leadership alive. Their answer shares one message with this node's own heartbeats, or is sent when the next heartbeat
+arrives, if this node is slower than its leader.
 
-*Invariants*: only what conflicts with the leader's log is cut, and never what is chosen; the commit index goes no
-further than what is known to equal the leader's log; one acknowledgement for all appends between two drains, sent
-when they are durable. The paper, section 5.3; cases R03, R04, R07.
+*Invariants*: a follower truncates only entries that conflict with the leader's log, and never chosen ones. Its commit
+index never passes the prefix that is known to match the leader's log. All appends between two drains get one
+acknowledgement, once they are durable. See the Raft paper, section 5.3, and cases R03, R04 and R07.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NONE = -1
 
 
 def is_malformed_append(message: Append) -> bool:
-    """Do the ends of its entries not fit the place and the term it names?"""
+    """Returns whether the first or last entry contradicts the position or term in the message."""
     entries = message.entries
     if not entries:
         return False
@@ -35,13 +35,13 @@ def is_malformed_append(message: Append) -> bool:
 
 
 def _above(message: Append, base: Point) -> Append:
-    """The part of it above the base: up to there every log of the group is the same."""
+    """Removes the entries up to `base` from the message. All logs of the group agree up to that point."""
     entries = message.entries[base.slot - message.prev_slot :]
     return Append(message.term, base.slot, base.epoch, entries, message.commit)
 
 
 class Follower(Role):
-    """One term, or part of one, as a follower; the leader may not be known yet."""
+    """Follows for all or part of one term. The leader may still be unknown."""
 
     __slots__ = ("_matched_slot", "_heard_round", "_answered_round", "_is_answer_due")
 
@@ -52,7 +52,7 @@ class Follower(Role):
             Heartbeat: self.on_heartbeat,
             TimeoutNow: self.on_timeout_now,
         }
-        self._matched_slot = _NONE  # To be acknowledged with the next drain.
+        self._matched_slot = _NONE  # The next drain acknowledges this slot.
         self._heard_round = self._answered_round = _NONE
         self._is_answer_due = False
 
@@ -117,7 +117,7 @@ class Follower(Role):
         self.replica.outbox.reply(sender, answer)
 
     def _take(self, entries: list[Entry]) -> None:
-        """Append what is new; cut the log only where an entry differs from the leader's."""
+        """Appends the new entries. Truncates the log only where an entry conflicts with the leader's."""
         log = self.replica.log
         if not entries:
             return
@@ -126,7 +126,7 @@ class Follower(Role):
             return
         for index, entry in enumerate(entries):
             if not log.has(entry.slot, entry.epoch):
-                assert entry.slot > self.replica.commit_index, "what is chosen is never cut"
+                assert entry.slot > self.replica.commit_index, "a chosen entry must never be truncated"
                 log.truncate(entry.slot)
                 log.extend(entries[index:])
                 return

@@ -1,10 +1,10 @@
-"""The leader: appends, replicates, decides what is chosen, proves that it still leads, hands over.
+"""A Raft leader appends and replicates entries, decides which are chosen, confirms reads, and hands over.
 
-*Invariants*: it appends an entry of its own first (case R06) and counts replicas only for entries of its own term
-(R05); it never changes its log but at the end; a majority unheard for the least election time-out ends it (R13, R15);
-its own copy counts when it is durable; a read is confirmed by a round begun after it was asked for (R23). Members
-change one voter at a time, when the entry that changed them last and one of its own are chosen (R16); the new ones
-count from the moment that they are appended. The paper, sections 5.3 and 5.4.2; the dissertation, 3.10, 4, 6.2 and 6.4.
+*Invariants*: a leader first appends a no-op (case R06), counts replicas only for entries of its own term (R05), and
+only appends to its log. Its own copy counts once it is durable. It steps down if no majority answers within the minimum
+election timeout (R13, R15). Only a round that began after a read was requested confirms it (R23). Members change one
+voter at a time, once the previous change and an entry of this term are chosen (R16). A change takes effect when it is
+appended. See the Raft paper, sections 5.3 and 5.4.2, and the dissertation, sections 3.10, 4, 6.2 and 6.4.
 """
 
 from __future__ import annotations
@@ -26,8 +26,6 @@ _Batches = dict[tuple[int, int], tuple[Append, int]]
 
 
 class Leader(Role):
-    """One term as its leader."""
-
     __slots__ = (
         "peers", "reads", "first_own_slot", "_heartbeat_due", "_transfer_to", "_transfer_ends", "_handed_at", "_voting",
     )  # fmt: skip
@@ -51,7 +49,7 @@ class Leader(Role):
         self.on_members()
 
     def on_members(self) -> None:
-        """Others may be members now than before."""
+        """Updates the peers after a membership change."""
         replica, known = self.replica, self.peers
         members = replica.members
         self.peers = {
@@ -61,7 +59,7 @@ class Leader(Role):
         self._voting = [self.peers[peer] for peer in members.voters if peer != replica.me]
 
     def receive(self, sender: int, message: Any) -> None:
-        if sender in self.peers:  # else it was a member once
+        if sender in self.peers:  # messages from former members are ignored
             super().receive(sender, message)
 
     def start(self) -> None:
@@ -72,9 +70,9 @@ class Leader(Role):
     def end(self) -> None:
         self.replica.outbox.fail(self.reads.all_tokens())
 
-    # -- what is asked
+    # -- requests
     def propose(self, data: bytes) -> int:
-        """Append one entry; refused while the leadership is being handed over (case R22)."""
+        """Appends one entry. Raises NotLeader during a handover (case R22)."""
         replica = self.replica
         if self._transfer_to is not None:
             raise NotLeader(self._transfer_to)
@@ -83,22 +81,20 @@ class Leader(Role):
         return slot
 
     def change(self, members: Members) -> int:
-        """Append other members; ChangeRefused unless the step is a safe one, and the last one is done."""
+        """Appends a membership change. Raises ChangeRefused if it is unsafe or the previous one is not chosen."""
         replica, log = self.replica, self.replica.log
         if self._transfer_to is not None:
             raise NotLeader(self._transfer_to)
         if replica.commit_index < max(self.first_own_slot, log.configuration.slot):
-            raise ChangeRefused("what changed the members last is not chosen yet, or nothing in this term is")
+            raise ChangeRefused("the last membership change or the first entry of this term is not chosen yet")
         check_change(replica.members, members, replica.me)
         slot = self.propose(encode_members(members))
         replica.follow_members()
         return slot
 
     def transfer(self, to: int | None) -> None:
-        """Begin to hand over, unless that is under way; given up after the least election time-out.
-
-        Then this replica stands itself, in a new term: what was refused meanwhile was never appended, and who counted
-        on it learns of that by the end of the leadership, as always."""
+        """Starts a handover, unless one is running. If it takes longer than the minimum election timeout, this replica
+        stands for election in a new term. That shows callers that their refused proposals are lost (decision 004)."""
         to = self._most_caught_up() if to is None else to
         if to not in self.peers or to not in self.replica.members.voters or self._transfer_to is not None:
             return
@@ -107,7 +103,7 @@ class Leader(Role):
         self._hand_over()
 
     def _most_caught_up(self) -> int | None:
-        """The peer with the longest known log among those last heard from; the smaller number of equals."""
+        """Picks a voter, preferring one that was heard recently, then the longest log, then the smallest number."""
 
         def rank(peer: int) -> tuple[bool, int, int]:
             progress = self.peers[peer]
@@ -116,13 +112,13 @@ class Leader(Role):
         return max((peer for peer in self.peers if peer in self.replica.members.voters), key=rank, default=None)
 
     def _hand_over(self) -> None:
-        """Tell the successor to stand, once it has the whole log."""
+        """Asks the successor to start an election, once it has the whole log."""
         to = self._transfer_to
         if to in self.peers and self.peers[to].match_slot == self.replica.log.last_slot:
             self._handed_at = self.replica.now
             self.replica.outbox.sends.append((to, TimeoutNow(self.replica.term)))
 
-    # -- what happened
+    # -- events
     def tick(self) -> None:
         now, timing = self.replica.now, self.replica.timing
         heard = 1 + sum([self._is_heard(progress) for progress in self._voting])
@@ -148,7 +144,7 @@ class Leader(Role):
             self._keep_within_log(progress)
 
     def _keep_within_log(self, progress: Progress) -> None:
-        """What is asked next must still be there; if the peer is further behind, it will say so."""
+        """Moves `next_slot` past the compacted entries. A peer that is further behind will refuse the probe."""
         first_slot = self.replica.log.first_slot
         if progress.next_slot < first_slot:
             progress.probe(first_slot)
@@ -163,10 +159,10 @@ class Leader(Role):
         progress = self.peers[sender]
         progress.heard_at = self.replica.now
         if message.slot > self.replica.log.last_slot:
-            return  # its store came from a later leader
-        is_news = progress.acknowledged(message.slot, self.replica.now)
+            return  # the follower's store came from a later leader
+        has_advanced = progress.acknowledged(message.slot, self.replica.now)
         self._keep_within_log(progress)
-        if is_news:
+        if has_advanced:
             self._advance_commit()
             if sender == self._transfer_to:
                 self._hand_over()
@@ -177,10 +173,10 @@ class Leader(Role):
         if progress.is_stale_refusal(message.prev_slot):
             return
         log = self.replica.log
-        # No slot between the two hints can match: there our epochs are above the follower's.
+        # The probe skips the slots in which our epochs are above the follower's, because they cannot match.
         progress.probe(log.last_slot_below(message.hint_slot, message.hint_epoch) + 1)
         if message.hint_slot < log.base.slot or message.hint_epoch < log.base.epoch:
-            progress.wait_for_store()  # the logs part below what is held here
+            progress.wait_for_store()  # the logs diverge before our first entry
 
     def on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
         progress = self.peers[sender]
@@ -190,9 +186,9 @@ class Leader(Role):
 
     def on_declined(self, sender: int, message: Declined) -> None:
         if sender == self._transfer_to:
-            self._transfer_ends = self.replica.now  # given up at the next tick
+            self._transfer_ends = self.replica.now  # the next tick abandons the handover
 
-    # -- what is done at a drain
+    # -- draining
     def has_work(self) -> bool:
         if (self._heartbeat_due and self.peers) or self.reads.has_asked or self._reads_are_ready():
             return True
@@ -210,7 +206,7 @@ class Leader(Role):
             self._replicate(peer, progress, batches)
 
     def take_reads(self) -> list[tuple[int, bool]]:
-        """The tokens whose round is answered and whose read index is delivered."""
+        """Returns the tokens whose round is answered and whose read index is delivered."""
         if not self.reads.is_running:
             return []
         confirmed = self.reads.confirmed(self._answered_round(), self.replica.delivered_slot)
@@ -230,7 +226,7 @@ class Leader(Role):
             replica.outbox.sends.append((peer, Heartbeat(replica.term, commit, self.reads.round)))
 
     def _replicate(self, peer: int, progress: Progress, batches: _Batches) -> None:
-        """Send `peer` all that fits; peers at the same place share the message."""
+        """Sends `peer` as many entries as its window allows. Peers at the same slot share one message object."""
         while (room := self._room(progress)) is not None:
             key = (progress.next_slot, room)
             if key not in batches:
@@ -240,7 +236,7 @@ class Leader(Role):
             self.replica.outbox.sends.append((peer, message))
 
     def _room(self, progress: Progress) -> int | None:
-        """The most bytes of the next message to this peer, or None if none should leave now. 0 asks without entries."""
+        """Returns the byte limit of the next Append, 0 for an empty probe, or None if nothing should be sent."""
         timing = self.replica.timing
         if progress.probing:
             if progress.waits:
@@ -260,7 +256,7 @@ class Leader(Role):
         return Append(replica.term, first - 1, log.epoch_at(first - 1), entries, replica.commit_index), size
 
     def _ask_again(self, peer: int, progress: Progress) -> None:
-        """No answer came: repeat the probe, or ask without entries whether what is in flight has arrived."""
+        """Repeats an unanswered probe, or sends an empty Append to learn whether the sent entries have arrived."""
         progress.sent_at = self.replica.now
         if progress.probing:
             progress.waits = False
@@ -268,7 +264,7 @@ class Leader(Role):
             self.replica.outbox.sends.append((peer, self._append_message(progress.next_slot, 0)[0]))
 
     def is_near(self, peer: int) -> bool:
-        enough = max(1, self.replica.log.last_slot - NEAR_ENTRIES)  # of who said nothing yet it is not known
+        enough = max(1, self.replica.log.last_slot - NEAR_ENTRIES)  # a peer that has not answered yet is not near
         return self.is_heard(peer) and self.peers[peer].match_slot >= enough
 
     def is_heard(self, peer: int) -> bool:

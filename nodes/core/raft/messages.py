@@ -1,4 +1,4 @@
-"""The messages and journal records of Raft: the title page of this folder.
+"""Defines Raft's messages and journal records. Start reading this folder here.
 
     candidate                   voter          leader                          follower
         │ RequestPreVote(T+1)     │               │ Append(prev, entries)          │
@@ -8,14 +8,14 @@
         │────────────────────────>│               │───────────────────────────────>│
         │<─────────────────── Vote│               │<───────── HeartbeatReply(round)│
                                                   │ TimeoutNow                     │ or Declined
-     whoever gets an older term answers HigherTerm│───────────────────────────────>│
+     an outdated leader gets the answer HigherTerm│───────────────────────────────>│
 
-`term` is always the sender's own current term, but for `RequestPreVote`, which names the term that would be begun.
-An entry's `epoch` is the term it was first proposed in. "The paper" in this folder is Ongaro and Ousterhout, In Search
-of an Understandable Consensus Algorithm; "the dissertation" is Ongaro's, Consensus: Bridging Theory and Practice.
+`term` is the sender's current term, except in `RequestPreVote`, which names the term that it would start. An entry's
+`epoch` is the term in which it was first proposed. "The Raft paper" is Ongaro and Ousterhout, In Search of an
+Understandable Consensus Algorithm. "The dissertation" is Ongaro, Consensus: Bridging Theory and Practice.
 
-*Invariants*: tags of messages lie in 100..129, tags of records in 130..149, and are never given a second meaning.
-Who is behind a compacted log gets a copy of the store (nodes/core/transfer.py).
+*Invariants*: messages have the tags 100..129, records have 130..149, and no tag is reused.
+A follower that needs compacted entries gets a copy of the store instead (nodes/core/transfer.py).
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ import msgspec
 from nodes.core.entry import Entry
 from nodes.core.membership import Joined
 
-NOBODY = 0  # No node has this number: the vote of who has not voted.
+NOBODY = 0  # No node has this number. It marks a vote that was not cast.
 
 
 class RequestPreVote(msgspec.Struct, array_like=True, tag=100, frozen=True):
-    """Would you vote for me in `term`, whose log ends at (`last_slot`, `last_epoch`)? Changes nothing anywhere."""
+    """Asks whether the receiver would vote in `term` for a log with this last entry. It changes no state."""
 
     term: int
     last_slot: int
@@ -37,7 +37,7 @@ class RequestPreVote(msgspec.Struct, array_like=True, tag=100, frozen=True):
 
 
 class PreVote(msgspec.Struct, array_like=True, tag=101, frozen=True):
-    """The answer to a RequestPreVote for term `proposed`; `term` is the voter's own."""
+    """Answers a RequestPreVote for the term `proposed`. `term` is the voter's own term."""
 
     term: int
     proposed: int
@@ -45,7 +45,7 @@ class PreVote(msgspec.Struct, array_like=True, tag=101, frozen=True):
 
 
 class RequestVote(msgspec.Struct, array_like=True, tag=102, frozen=True):
-    """Vote for me in `term`. `transfer`: the leader asked for this election, so its followers need not protect it."""
+    """Asks for a vote. With `transfer`, the leader wants this election, so its followers need not protect it."""
 
     term: int
     last_slot: int
@@ -54,14 +54,14 @@ class RequestVote(msgspec.Struct, array_like=True, tag=102, frozen=True):
 
 
 class Vote(msgspec.Struct, array_like=True, tag=103, frozen=True):
-    """The answer to a RequestVote; a granted one is durable before it is sent."""
+    """Answers a RequestVote. A granted vote is durable before it is sent."""
 
     term: int
     granted: bool
 
 
 class Append(msgspec.Struct, array_like=True, tag=104, frozen=True):
-    """The leader's `entries`, which follow directly on the entry (`prev_slot`, `prev_epoch`); `commit` is its own."""
+    """Carries the entries that follow (`prev_slot`, `prev_epoch`), and the leader's commit index."""
 
     term: int
     prev_slot: int
@@ -71,14 +71,14 @@ class Append(msgspec.Struct, array_like=True, tag=104, frozen=True):
 
 
 class Appended(msgspec.Struct, array_like=True, tag=105, frozen=True):
-    """This log equals the leader's up to `slot`, durably."""
+    """Confirms that the follower's log durably matches the leader's up to `slot`."""
 
     term: int
     slot: int
 
 
 class AppendRefused(msgspec.Struct, array_like=True, tag=106, frozen=True):
-    """There is no entry like the one before `prev_slot + 1`; the logs can only agree at or below the hint."""
+    """The follower has no matching entry at `prev_slot`. The logs can agree only at or below the hint."""
 
     term: int
     prev_slot: int
@@ -87,7 +87,7 @@ class AppendRefused(msgspec.Struct, array_like=True, tag=106, frozen=True):
 
 
 class Heartbeat(msgspec.Struct, array_like=True, tag=107, frozen=True):
-    """I lead in `term`. `commit` never exceeds what this follower acknowledged; `round` numbers the read rounds."""
+    """Asserts leadership. `commit` never exceeds what this follower acknowledged. `round` numbers the read rounds."""
 
     term: int
     commit: int
@@ -95,7 +95,7 @@ class Heartbeat(msgspec.Struct, array_like=True, tag=107, frozen=True):
 
 
 class HeartbeatReply(msgspec.Struct, array_like=True, tag=108, frozen=True):
-    """You led when your heartbeat with `round` came; the wall clock here says `clock_ms`."""
+    """Confirms the leadership for `round`, and reports the follower's wall clock."""
 
     term: int
     round: int
@@ -103,39 +103,39 @@ class HeartbeatReply(msgspec.Struct, array_like=True, tag=108, frozen=True):
 
 
 class TimeoutNow(msgspec.Struct, array_like=True, tag=109, frozen=True):
-    """Stand for election at once: the leader hands over to a follower that has its whole log."""
+    """Hands over the leadership by asking a follower that has the whole log to start an election at once."""
 
     term: int
 
 
 class Declined(msgspec.Struct, array_like=True, tag=111, frozen=True):
-    """To the leader who asked to be replaced: not by me."""
+    """Refuses a TimeoutNow."""
 
     term: int
 
 
 class HigherTerm(msgspec.Struct, array_like=True, tag=110, frozen=True):
-    """To a leader of an older term: there is a newer one."""
+    """Informs an outdated leader of a newer term."""
 
     term: int
 
 
 class HardState(msgspec.Struct, array_like=True, tag=130, frozen=True):
-    """Record: the current term and the vote given in it (NOBODY: none)."""
+    """Records the current term and the vote cast in it, or NOBODY."""
 
     term: int
     vote: int
 
 
 class LogSuffix(msgspec.Struct, array_like=True, tag=131, frozen=True):
-    """Record: from the slot of the first entry on, the log is `entries` (never empty); what stood there is gone."""
+    """Records that `entries`, which is never empty, replaces the log from its first slot on."""
 
     entries: list[Entry]
 
 
 class Compacted(msgspec.Struct, array_like=True, tag=132, frozen=True):
-    """Record: the log begins behind `slot`, whose entry was of `epoch`; everything up to it is in the store. `emptied`:
-    and nothing that was recorded before stands behind it, for it was not the log that this store belongs to."""
+    """Records that the store holds everything up to (`slot`, `epoch`), and that the log starts after it. `emptied` also
+    discards all later entries recorded so far, because they conflict with an installed store."""
 
     slot: int
     epoch: int

@@ -1,11 +1,10 @@
-"""What a replica wants done, gathered until the next drain, and which of it waits for the disk.
+"""Collects a Raft replica's effects until the next drain (docs/architecture/3-replicated-logs.md).
 
-A *promise* may leave only when every record made before it is durable, those of earlier drains too. A drain without
-records has no mark to wait for: a promise that rests on an earlier, not yet durable mark is held back here until that
-mark is durable or until a drain with a higher one takes it along.
+A *promise* may be sent only when all earlier records are durable, including those of earlier drains. A drain without
+records has no mark to wait for. So promises stay here until the last mark is durable, or a drain has a new mark.
 
-*Invariants*: marks rise by one; no promise leaves in a drain without a mark while a mark is outstanding; hard state
-comes before the log in one drain (entries of a term need the term). docs/architecture/3-replicated-logs.md.
+*Invariants*: marks rise by one. While a mark is outstanding, a drain without a mark carries no promises. Within a drain
+the hard state precedes the entries, because entries of a term need that term on disk.
 """
 
 from __future__ import annotations
@@ -18,8 +17,6 @@ from nodes.core.replicated_log import LogEffects
 
 
 class Outbox:
-    """Messages, the dirty hard state and the marks of one replica."""
-
     __slots__ = (
         "sends",
         "promises",
@@ -35,30 +32,30 @@ class Outbox:
         self.sends: list[tuple[int, Any]] = []
         self.promises: list[tuple[int, Any]] = []
         self.reads: list[tuple[int, bool]] = []
-        self.hard_state: HardState | None = None  # Not yet handed to the journal.
-        self.compacted: Compacted | None = None  # Likewise; it comes before the log, which may begin behind it.
+        self.hard_state: HardState | None = None  # This record waits for the next drain.
+        self.compacted: Compacted | None = None  # This one too. It precedes the entries, which may start after it.
         self.last_mark = 0
         self.durable_mark = 0
         self._hard_state_mark = 0
 
     @property
     def term_is_durable(self) -> bool:
-        """Is the current term, with the vote in it, durable?"""
+        """Returns whether the current term and vote are durable."""
         return self.hard_state is None and self._hard_state_mark <= self.durable_mark
 
     def reply(self, to: int, message: Any) -> None:
-        """Send what promises nothing but that this replica is in its term."""
+        """Sends a message that promises only that this replica has reached its current term."""
         (self.sends if self.term_is_durable else self.promises).append((to, message))
 
     def fail(self, tokens: list[int]) -> None:
         self.reads += [(token, False) for token in tokens]
 
     def on_durable(self, mark: int) -> None:
-        assert mark <= self.last_mark, "only what was handed out can be durable"
+        assert mark <= self.last_mark, "this mark was never handed to the journal"
         self.durable_mark = max(self.durable_mark, mark)
 
     def has_work(self, log: RaftLog) -> bool:
-        """Would `collect` return anything?"""
+        """Returns whether `collect` would return any effect."""
         if self.sends or self.reads or self.hard_state is not None or log.unrecorded_slot <= log.last_slot:
             return True
         if self.compacted is not None:
@@ -66,7 +63,7 @@ class Outbox:
         return bool(self.promises) and self.durable_mark == self.last_mark
 
     def collect(self, log: RaftLog) -> LogEffects:
-        """Everything gathered, with the records under a new mark; entries are left to the caller."""
+        """Returns the collected effects, with a new mark if there are records. The caller adds the entries."""
         effects = LogEffects(sends=self.sends, reads=self.reads)
         self.sends, self.reads = [], []
         self._collect_records(effects, log)

@@ -1,11 +1,10 @@
-"""What a leader knows of one follower's log, and what it has sent ahead of that knowledge.
+"""Tracks what a Raft leader knows about one follower's log, and which entries await an acknowledgement.
 
-A follower is *probed* while the leader does not know where the logs agree: one message at a time, each asking about
-another place. Once a place is known it is *replicated* to: messages follow one another without waiting for answers,
-`next_slot` runs ahead of `match_slot`, as far as the bytes in flight allow.
+While the leader does not know where the logs agree, it *probes* one slot at a time. Then it *replicates*: it pipelines
+messages, and `next_slot` runs ahead of `match_slot` as far as the limit on bytes in flight allows.
 
-*Invariants*: `match_slot` never goes back; `match_slot < next_slot`; what is in flight is what was sent above
-`match_slot` since the last probe; who needs a store is probed without entries. The paper, sections 5.3 and 7.
+*Invariants*: `match_slot` never decreases and is below `next_slot`. The bytes in flight are those sent above it since
+the last probe. A follower that needs a store is probed without entries. See the Raft paper, sections 5.3 and 7.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections import deque
 
 
 class Progress:
-    """One follower as its leader sees it. Slots, bytes, and ticks of the leader's own count."""
+    """All times are in the leader's ticks."""
 
     __slots__ = ("match_slot", "next_slot", "needs_store", "probing", "waits", "inflight_bytes", "_inflight",
                  "sent_at", "heard_at", "round")  # fmt: skip
@@ -22,26 +21,26 @@ class Progress:
     def __init__(self, next_slot: int, now: int) -> None:
         self.match_slot = 0
         self.next_slot = next_slot
-        self.needs_store = False  # Its log ends before ours begins.
+        self.needs_store = False  # The follower's log ends before the leader's begins.
         self.probing = True
-        self.waits = False  # The probe is out; its answer, or the tick, decides what is asked next.
+        self.waits = False  # A probe is outstanding. Its answer or a timeout triggers the next one.
         self.inflight_bytes = 0
         self._inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each message not yet acknowledged
-        self.sent_at = now  # When anything was last sent that wants an acknowledgement, or one last came.
+        self.sent_at = now  # Each Append and each acknowledgement restarts the retransmission timer.
         self.heard_at = now
-        self.round = 0  # The last read round that it answered.
+        self.round = 0  # This is the last read round that the follower answered.
 
     @property
     def is_behind(self) -> bool:
-        """Was something sent whose receipt is not known?"""
+        """Returns whether a message is still unacknowledged."""
         return self.waits if self.probing else self.match_slot + 1 < self.next_slot
 
     def room(self, most_bytes: int) -> int:
-        """How many of at most `most_bytes` in flight are free."""
+        """Returns how many bytes of a window of `most_bytes` are free."""
         return most_bytes - self.inflight_bytes
 
     def sent(self, last_slot: int, size: int, now: int) -> None:
-        """A message that ends at `last_slot` left."""
+        """Records that a message with entries up to `last_slot` was sent."""
         self.sent_at = now
         if self.probing:
             self.waits = True
@@ -52,7 +51,7 @@ class Progress:
         self._inflight.append((last_slot, size))
 
     def acknowledged(self, slot: int, now: int) -> bool:
-        """The follower has everything up to `slot`. Is that news?"""
+        """Records that the follower has all entries up to `slot`. Returns whether `match_slot` advanced."""
         if self.probing:
             self._replicate(slot)
         self.needs_store = False
@@ -66,13 +65,13 @@ class Progress:
         return True
 
     def is_stale_refusal(self, prev_slot: int) -> bool:
-        """Does a refusal of `prev_slot` tell of a place that is no longer asked about?"""
+        """Returns whether the refusal answers a message that is no longer outstanding."""
         if self.probing:
             return not self.waits or prev_slot != self.next_slot - 1
         return not self.match_slot < prev_slot < self.next_slot
 
     def probe(self, next_slot: int) -> None:
-        """Nothing of what is in flight can be relied on: ask again, at `next_slot`."""
+        """Treats all messages in flight as lost, and starts probing at `next_slot`."""
         self.probing = True
         self.waits = False
         self.next_slot = max(self.match_slot + 1, next_slot)
@@ -80,7 +79,7 @@ class Progress:
         self._inflight.clear()
 
     def wait_for_store(self) -> None:
-        """Its log ends before ours begins: whether it has a store by now is asked every now and then."""
+        """Marks the follower as needing a store. Periodic probes find out when it has one."""
         self.needs_store = self.waits = True
 
     def _replicate(self, slot: int) -> None:

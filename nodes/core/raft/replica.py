@@ -1,12 +1,11 @@
-"""Raft behind `ReplicatedLog`: one replica, what all its roles share, and the rules of terms.
+"""Implements `ReplicatedLog` with Raft. This module holds the state that all roles share, and the rules for terms.
 
-A replica is built from its journal's records, then told what happened; `drain` returns what to do. It is always in one
-role (`follower`, `candidate`, `leader`); every role votes (`voter`). Inside this folder the paper's `commit_index` is
-the last slot known to be chosen.
+A replica always has one role (follower.py, candidate.py, leader.py), and every role votes (voter.py). As in the paper,
+`commit_index` is the last slot known to be chosen. See docs/architecture/3-replicated-logs.md.
 
-*Invariants*: the term, the commit index and the delivered slot never go back (after a restart both begin at what the
-store has applied); at most one leader a term; entries are delivered when they are chosen and durable here, or come
-with a store. The paper, figure 2 and section 7; of members, the dissertation, chapter 4.
+*Invariants*: the term never decreases. Neither do the commit index and the delivered slot, except that a restart resets
+them to the store's applied slot. A term has at most one leader. Entries are delivered when they are chosen and durable
+here, or arrive within a store. See the Raft paper, figure 2 and section 7, and the dissertation, chapter 4.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from nodes.core.raft.outbox import Outbox
 from nodes.core.raft.role import Role
 from nodes.core.replicated_log import START, LogEffects, NotLeader, Point, ReplicatedLog, Timing
 
-_NEVER = -(1 << 60)  # A tick before all others.
+_NEVER = -(1 << 60)  # This tick precedes all others.
 _EAGER_TICKS = (1, 3)
 _LEADER_LOST_TICKS = (1, 4)
 
@@ -53,7 +52,7 @@ _VOTER_HANDLERS: dict[type, Any] = {RequestPreVote: voter.on_request_pre_vote, R
 
 
 class RaftReplica(ReplicatedLog):
-    """One replica of one group. Ticks are counted from its construction."""
+    """`NewReplica` describes the arguments. The replica counts ticks from its construction."""
 
     def __init__(
         self,
@@ -65,12 +64,11 @@ class RaftReplica(ReplicatedLog):
         eager: bool,
         applied: Point = START,
     ) -> None:
-        """As in `NewReplica`; Corrupt if the records cannot be what one replica wrote."""
-        assert NOBODY not in known.members.all, "nobody is no member"
+        assert NOBODY not in known.members.all, "0 is not a valid node number"
         self.me = me
         self.timing = timing
         self.log = RaftLog()
-        self._joined: Joined | None = None  # How it began, if not with the founding.
+        self._joined: Joined | None = None  # This is None for a founding member.
         self.outbox = Outbox()
         self.term, self.vote = 0, NOBODY
         self.commit_index = self.delivered_slot = applied.slot
@@ -94,16 +92,16 @@ class RaftReplica(ReplicatedLog):
         self.term, self.vote = recovered.term, recovered.vote
         self.commit_index = max(applied.slot, self.log.base.slot)
         if not self.lacks_store and not self.log.has(*applied):
-            # The store came from another replica, and this process ended before its log was told.
-            self._begin_behind(applied)
+            # The process installed a copied store, and stopped before the log had recorded that.
+            self._restart_log_after(applied)
             if applied.epoch > self.term:
                 self._set_hard_state(applied.epoch, NOBODY)
 
-    def _begin_behind(self, applied: Point) -> None:
+    def _restart_log_after(self, applied: Point) -> None:
         self.log = RaftLog(applied, self.log.highest_slot, self.log.chosen_configuration)
         self.outbox.compacted = Compacted(*applied, emptied=True)
 
-    # -- what happened
+    # -- events
     def tick(self, clock_ms: int) -> None:
         self.now += 1
         self.clock_ms = clock_ms
@@ -120,7 +118,7 @@ class RaftReplica(ReplicatedLog):
             _VOTER_HANDLERS[kind](self, sender, message)
 
     def _hear_leader(self, sender: int, term: int) -> bool:
-        """Follow the sender, unless its term is over."""
+        """Follows the sender and returns True, unless its term is outdated."""
         if term < self.term:
             self.outbox.reply(sender, HigherTerm(self.term))
             return False
@@ -135,7 +133,7 @@ class RaftReplica(ReplicatedLog):
         return True
 
     def _take_answer(self, sender: int, message: Any) -> None:
-        """A higher term ends ours, an answer in an older one is stale; but a pre-vote is given in the voter's own."""
+        """Adopts a higher term and ignores answers from older ones, except pre-votes, which carry the voter's term."""
         if message.term > self.term:
             self.follow(message.term, None)
         elif message.term == self.term or type(message) is PreVote:
@@ -149,12 +147,12 @@ class RaftReplica(ReplicatedLog):
     def on_peer_lost(self, peer: int) -> None:
         self.role.on_peer_lost(peer)
 
-    # -- what is asked
+    # -- requests
     def propose(self, data: bytes, epoch: int) -> int:
         role = self.role
         if epoch != self.term or not isinstance(role, Leader):
             raise NotLeader(self._leader)
-        assert data, "an empty entry is the leader's own"
+        assert data, "empty data is reserved for a leader's first entry"
         return role.propose(data)
 
     def confirm(self, token: int, is_read: bool = True) -> None:
@@ -177,26 +175,26 @@ class RaftReplica(ReplicatedLog):
         self.outbox.reply(sender, Declined(self.term))
 
     def compact(self, slot: int) -> None:
-        assert slot <= self.delivered_slot, "what is not delivered is still needed"
+        assert slot <= self.delivered_slot, "undelivered entries must not be compacted"
         if slot >= self.log.first_slot:
             self.log.compact(slot)
             self.outbox.compacted = Compacted(*self.log.base)
             self.role.on_compacted()
 
     def install(self, applied: Point, epoch: int, known: Configuration | None = None) -> None:
-        assert not self.leads, "a leader has everything"
-        assert applied.slot >= self.log.base.slot, "what lies between is nowhere here"
-        assert applied.slot > self.delivered_slot, "an older store than the own one is of no use"
+        assert not self.leads, "a leader must not install a store"
+        assert applied.slot >= self.log.base.slot, "the store would leave a gap before the log"
+        assert applied.slot > self.delivered_slot, "the store must be newer than the current one"
         if epoch > self.term:
-            self.follow(epoch, None)  # leaders of older terms may lack what is in the store
+            self.follow(epoch, None)  # leaders of older terms may lack entries that the store has
         elif not isinstance(self.role, Follower):
-            self.follow(self.term, None)  # others may be members now: who was asked before counts no more
+            self.follow(self.term, None)  # the members may have changed, so the votes so far no longer count
         if self.log.has(*applied):
-            self.log.compact(applied.slot)  # what stands behind it may have been acknowledged
-            # Where nothing does, the cut of what did may not be recorded yet, and never will be otherwise.
+            self.log.compact(applied.slot)  # later entries stay, because they may have been acknowledged
+            # If no entry follows, a truncation may still be unrecorded, and only `emptied` can record it now.
             self.outbox.compacted = Compacted(*applied, emptied=self.log.last_slot == applied.slot)
         else:
-            self._begin_behind(applied)
+            self._restart_log_after(applied)
         if known is not None:
             self.log.know(known)
         self.follow_members()
@@ -213,7 +211,7 @@ class RaftReplica(ReplicatedLog):
         return effects
 
     def _deliver(self) -> list[Entry]:
-        """The entries that have become deliverable since the last drain."""
+        """Returns the entries that have become deliverable since the last drain."""
         first, self.delivered_slot = self.delivered_slot + 1, self.deliverable_slot
         return self.log.between(first, self.delivered_slot)
 
@@ -222,7 +220,7 @@ class RaftReplica(ReplicatedLog):
             return True
         return self.outbox.has_work(self.log) or self.role.has_work()
 
-    # -- what is seen
+    # -- queries
     @property
     def leads(self) -> bool:
         return isinstance(self.role, Leader)
@@ -304,14 +302,14 @@ class RaftReplica(ReplicatedLog):
         peers = {peer: progress.match_slot for peer, progress in self.role.peers.items()}
         return {self.me: self.log.durable_slot, **peers}
 
-    # -- what the roles do with the shared state
+    # -- shared state, as the roles use it
     @property
     def deliverable_slot(self) -> int:
-        """The last slot that is chosen and durable here."""
+        """Returns the last slot that is chosen and durable here."""
         return min(self.commit_index, self.log.durable_slot)
 
     def follow_members(self) -> None:
-        """The members are those that the log names last."""
+        """Adopts the newest members in the log."""
         members = self.log.configuration.members
         if members is not self.members:
             self.members = members
@@ -320,48 +318,48 @@ class RaftReplica(ReplicatedLog):
                 self.role.on_members()
 
     def majority_of(self, values: list[int]) -> int:
-        """The largest value that a majority of the voters has reached; each that may have has its own in `values`."""
+        """Returns the largest value that a majority has reached, given one value for each voter."""
         return sorted(values, reverse=True)[self._quorum - 1]
 
     def note_clock(self, peer: int, clock_ms: int) -> None:
-        """`peer` reported its wall clock; a report that was overtaken, or a clock set back, takes nothing away."""
+        """Keeps a peer's highest reported wall time, so that late reports and clocks set back have no effect."""
         self._clocks[peer] = max(self._clocks.get(peer, 0), clock_ms)
 
     def advance_commit(self, slot: int) -> None:
-        """Everything up to `slot` is chosen; an older value is news to nobody."""
+        """Marks all entries up to `slot` as chosen. The commit index never decreases."""
         if slot <= self.commit_index:
             return
-        assert slot <= self.log.last_slot, "what is chosen by our word is in our log"
+        assert slot <= self.log.last_slot, "the commit index must not pass the end of the log"
         self.commit_index = slot
 
     def arm_election(self) -> None:
-        """Draw a new election time-out, from now on."""
+        """Restarts the election timer with a new random timeout."""
         self.election_at = self.now + self._rng.randint(self.timing.election_min, self.timing.election_max)
 
     def hasten_election(self) -> None:
-        """The leader's connection broke: wait only a little for it, and do not protect it."""
+        """Shortens the election timeout and stops protecting the leader, because its connection broke."""
         self._heard_at = _NEVER
         self.election_at = min(self.election_at, self.now + self._rng.randint(*_LEADER_LOST_TICKS))
 
     def protects_a_leader(self) -> bool:
-        """Was a leader heard from within the least election time-out? A leader hears itself."""
+        """Returns whether this replica leads, or has heard from a leader within the minimum election timeout."""
         return self.leads or (self._leader is not None and self.now - self._heard_at < self.timing.election_min)
 
     def enter_term(self, term: int, vote: int) -> None:
-        """Begin a term; it is durable before anything is said in it that promises."""
-        assert term > self.term, "terms rise"
+        """Starts a term, which becomes durable before any promise is sent in it."""
+        assert term > self.term, "the term must increase"
         self._set_hard_state(term, vote)
 
     def give_vote(self, candidate: int) -> None:
-        """Vote in the current term; a follower again, that gives the candidate time to win."""
-        assert self.vote in (NOBODY, candidate), "one vote a term"
+        """Votes in the current term and becomes a follower. A new timeout gives the candidate time to win."""
+        assert self.vote in (NOBODY, candidate), "a replica votes only once in a term"
         if self.vote == NOBODY:
             self._set_hard_state(self.term, candidate)
         self.follow(self.term, None)
         self.arm_election()
 
     def follow(self, term: int, leader: int | None) -> None:
-        """Be a follower in `term`, ours or a higher one."""
+        """Becomes a follower in `term`, which is the current term or a higher one."""
         if term > self.term:
             self.enter_term(term, NOBODY)
         if not isinstance(self.role, Follower):
@@ -370,24 +368,24 @@ class RaftReplica(ReplicatedLog):
         self._become(Follower(self))
 
     def campaign(self) -> None:
-        """Ask whether an election could be won."""
+        """Starts a pre-vote."""
         self._handed_over = False
         self._become(PreCandidate(self))
 
     def take_over(self) -> None:
-        """The leader asks this replica to stand in its place."""
+        """Starts an election at the leader's request."""
         self._handed_over = True
         self.stand(transfer=True)
 
     def stand(self, transfer: bool) -> None:
-        """Begin a term and ask for votes in it; `transfer` at the leader's wish, which may be this replica itself."""
+        """Starts a term and asks for votes. `transfer` means that the leader, possibly this replica, wants that."""
         self._handed_over = self._handed_over and not self.leads
         self._become(Candidate(self, transfer))
 
     def lead(self) -> None:
-        """A majority voted for us in the current term."""
-        assert self.vote == self.me, "who leads voted for itself"
-        assert self.outbox.term_is_durable, "who leads did so durably"
+        """Becomes the leader after a majority has voted for this replica in the current term."""
+        assert self.vote == self.me, "a leader must have voted for itself"
+        assert self.outbox.term_is_durable, "a leader's own vote must be durable"
         self._become(Leader(self))
 
     def _become(self, role: Role) -> None:

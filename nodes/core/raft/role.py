@@ -1,7 +1,7 @@
-"""What the three roles have in common: a replica is always in exactly one, and a role lives within one term.
+"""Defines the base class of follower, candidate and leader (the Raft paper, figure 4).
 
-*Invariants*: a message that means nothing to a role is nothing to it, never an error; a role that has ended is never
-asked again. The paper, figure 4.
+*Invariants*: a replica has exactly one role, and a role lasts at most one term. A role ignores messages for which it
+has no handler. It is never called after it has ended.
 """
 
 from __future__ import annotations
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
 
 class Role:
-    """The part of a replica that differs between follower, candidate and leader."""
-
     __slots__ = ("handlers", "replica")
 
     def __init__(self, replica: RaftReplica) -> None:
@@ -23,35 +21,35 @@ class Role:
         self.handlers: dict[type, Callable[[int, Any], None]] = {}
 
     def receive(self, sender: int, message: Any) -> None:
-        """Take a message of the current term."""
+        """Handles a message of the current term."""
         handler = self.handlers.get(type(message))
         if handler is not None:
             handler(sender, message)
 
     def start(self) -> None:
-        """The replica has just taken this role."""
+        """Runs when the replica has taken this role."""
 
     def end(self) -> None:
-        """The replica is about to take another one."""
+        """Runs before the replica takes another role."""
 
     def tick(self) -> None:
-        """One tick has passed."""
+        """Runs once per tick."""
 
     def on_durable(self) -> None:
-        """More of what was recorded is durable."""
+        """Runs when more records have become durable."""
 
     def on_peer_lost(self, peer: int) -> None:
-        """The connection to `peer` broke."""
+        """Runs when the connection to `peer` has broken."""
 
     def on_compacted(self) -> None:
-        """The log has let go of its oldest entries."""
+        """Runs when the log has dropped its oldest entries."""
 
     def on_installed(self) -> None:
-        """The store was replaced by a newer one, and the log begins behind it."""
+        """Runs when a newer store was installed. The log now starts after the store's applied slot."""
 
     def has_work(self) -> bool:
-        """Would `flush` send anything?"""
+        """Returns whether `flush` would send anything."""
         return False
 
     def flush(self) -> None:
-        """A drain begins: put what was held for it into the outbox."""
+        """Moves deferred messages into the outbox at the start of a drain."""

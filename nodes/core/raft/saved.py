@@ -1,7 +1,4 @@
-"""What a replica's records in the journal say, together: recovery is construction.
-
-*Invariants*: whatever one replica wrote, in order, can be read; anything else is Corrupt. The paper, figure 2.
-"""
+"""Recovers a replica's persistent state from its journal records (the Raft paper, figure 2)."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ from nodes.errors import Corrupt
 
 @dataclass(slots=True)
 class Saved:
-    """The log, the hard state, and how the replica began if not with the founding."""
+    """`joined` is None for a founding member."""
 
     log: RaftLog
     term: int = 0
@@ -26,14 +23,15 @@ class Saved:
 
 
 def read(records: list[Any], known: Configuration) -> Saved:
-    """`known`: the members as the store has them."""
+    """Replays the records on top of the store's members, `known`. Raises Corrupt if no replica could have written
+    them."""
     saved = Saved(RaftLog(_base_of(records), known=known))
     for record in records:
-        if isinstance(record, LogSuffix):  # nearly all are
+        if isinstance(record, LogSuffix):  # this is by far the most common record
             saved.log.replay(record)
         elif isinstance(record, HardState):
             if record.term < saved.term:
-                raise Corrupt(f"term {record.term} after term {saved.term}")
+                raise Corrupt(f"term {record.term} is recorded after term {saved.term}")
             saved.term, saved.vote = record.term, record.vote
         elif isinstance(record, Compacted):
             if record.emptied:
@@ -42,15 +40,15 @@ def read(records: list[Any], known: Configuration) -> Saved:
             saved.joined = record
             saved.log.know(record.configuration)
         else:
-            raise Corrupt(f"a {type(record).__name__} is no record of a Raft replica")
+            raise Corrupt(f"a {type(record).__name__} is not a record of a Raft replica")
     saved.log.check()
     if saved.log.last_epoch > saved.term:
-        raise Corrupt(f"an entry of term {saved.log.last_epoch} in a journal of term {saved.term}")
+        raise Corrupt(f"an entry of term {saved.log.last_epoch} is in a journal of term {saved.term}")
     return saved
 
 
 def _base_of(records: list[Any]) -> Point:
-    """Where the log begins: the newest word of the journal on it."""
+    """Returns the base of the log according to the newest Compacted record."""
     for record in records[::-1]:
         if isinstance(record, Compacted):
             return Point(record.slot, record.epoch)

@@ -1,11 +1,11 @@
-"""The voter in every role: who is told "you could win", and who gets the vote of a term.
+"""Answers requests for pre-votes and votes, in every role.
 
-A vote is refused to a log that is less up to date (case R02) and given once a term, durably (R01). As long as a leader
-is heard from, requests are not even looked at (R12, R20), unless that leader itself asked for the election (R22).
-A learner answers too: it may be a voter already without knowing (R21); who asks counts whom it takes for voters.
+A replica votes once per term, durably (case R01), and never for a less up-to-date log (R02). While it hears from a
+leader it ignores requests (R12, R20), unless that leader asked for the election (R22). A learner answers too, because
+it may be a voter without knowing it yet (R21). The candidate decides whose votes count.
 
-*Invariants*: a pre-vote changes nothing here; a granted vote leaves when it is durable. The paper, section 5.4.1; the
-dissertation, sections 4.2.3 and 9.6.
+*Invariants*: a pre-vote changes no persistent state. A granted vote is sent only when it is durable.
+See the Raft paper, section 5.4.1, and the dissertation, sections 4.2.3 and 9.6.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def is_up_to_date(replica: RaftReplica, message: RequestPreVote | RequestVote) -> bool:
-    """Is the asker's log at least as good as ours: a higher last epoch, or the same one and no shorter?"""
+    """Returns whether the candidate's log ends in a higher epoch than ours, or in the same one and is no shorter."""
     return (message.last_epoch, message.last_slot) >= (replica.log.last_epoch, replica.log.last_slot)
 
 
@@ -28,7 +28,7 @@ def on_request_pre_vote(replica: RaftReplica, sender: int, message: RequestPreVo
     if replica.protects_a_leader():
         return
     granted = message.term > replica.term and is_up_to_date(replica, message)
-    # A refusal tells the asker our term, so that one that missed terms asks for a later one next time.
+    # A refusal carries our term, so that a candidate that has missed terms asks for a later one next time.
     replica.outbox.reply(sender, PreVote(replica.term, message.term, granted))
     if granted and isinstance(replica.role, PreCandidate):
         replica.role.yield_to(sender)

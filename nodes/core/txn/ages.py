@@ -1,42 +1,39 @@
-"""The age of a transaction decides who wins a lock that two of them want: the older one (nodes/core/locks.py).
+"""When two transactions want the same lock, the older one wins (nodes/core/locks.py). This module defines their ages.
 
-An age is 20 bytes that compare as ages do: a time, then what makes the transaction's id unique. An interactive
-transaction gets the oracle's time when it begins. A one-shot request does not ask the oracle before it runs, because
-that would cost it a round trip. It begins *undated*: it counts as younger than every transaction with a date. The
-gateway dates it when it has run for `DATED_AFTER_TICKS`, and before it is tried again, here or by its client.
+An age is 20 bytes, compared bytewise: a time, then the unique part of the transaction's id. An interactive transaction
+gets the oracle's time when it begins. A one-shot request saves that round trip and begins *undated*, which makes it
+younger than every dated transaction. The gateway dates it after `DATED_AFTER_TICKS`, and before any retry.
 
-*Invariant*: if B begins after the begin of A was answered to its client, B is the younger one, at any two nodes.
+*Invariant*: if B begins after A's begin was answered to its client, B is younger, on any two nodes.
+*Proof*. A one-shot request is answered only at the end of an attempt. So A is either an interactive transaction or a
+finished attempt that may be retried with its age. In both cases A has a date that the oracle issued before the client
+was answered. If B is undated, it is younger by definition. Otherwise the oracle issued B's date after B began, so that
+date is greater than A's (nodes/core/oracle.py).
 
-*Proof*. The client of a one-shot request is answered once, at the end of an attempt. So A is either an interactive
-transaction or an attempt that is over and may be tried again with its age. In both cases A has a date, and that date is
-a value that the oracle had given before the client was answered. B is undated, or it has a date that was drawn after B
-began. In the first case B is younger by definition. In the second case the oracle gave the value later than A's, so it
-is greater (nodes/core/oracle.py).
+*No deadlocks*: dating makes a transaction older, and happens only once. A shard may learn the date late, or never if it
+has already prepared, and until then it treats the transaction as younger than it is. So a transaction that waits
+without wounding waits for one whose final age is older, and such waits form no cycle. If a shard sends a wound because
+it does not know the date, the gateway ignores that wound.
 
-*No deadlocks*: a date makes a transaction older, and only once. A shard may learn it late or, for a part that is
-prepared, never; then it takes the transaction for younger than it is. So whoever waits without wounding waits for a
-transaction that is older by its final age, and such waits form no cycle. A wound that a shard sends because it does not
-know the date is refused by the gateway, which knows it.
-
-*Left out*: an order of one-shot requests that run at the same time. No client can tell which of them began first.
+*Left out*: ordering concurrent one-shot requests. No client can observe which of them began first.
 """
 
 from __future__ import annotations
 
 from nodes import ids
 
-DATED_AFTER_TICKS = 2  # most requests are over by then, and cost nothing
-_UNDATED = 0x80  # the first bit, which no time of the oracle has
+DATED_AFTER_TICKS = 2  # most requests have finished by then and never need a date
+_UNDATED = 0x80  # the top bit, which is clear in every oracle timestamp
 
 
 def undated(txn: bytes) -> bytes:
-    """The age of a one-shot request that has just begun with this id."""
+    """Returns the initial age of a one-shot request with this id."""
     age = ids.age_of(txn)
     return bytes((age[0] | _UNDATED,)) + age[1:]
 
 
 def dated(ts: int, txn: bytes) -> bytes:
-    """`ts` was given by the oracle after the transaction began."""
+    """Returns the age for `ts`, which the oracle must have issued after the transaction began."""
     return ts.to_bytes(8, "big") + ids.age_of(txn)[8:]
 
 

@@ -1,18 +1,16 @@
-"""One attempt of a transaction, driven by its gateway (docs/architecture/6-two-phase-commit.md).
+"""Runs the gateway's side of one attempt to commit a transaction (docs/architecture/6-two-phase-commit.md).
 
     EXECUTING ── all votes ──> DECIDING ── Decided ──> over
         └── refused, wounded, out of time ───────────> over (several shards: commit is never proposed for the id)
 
-One shard without a coordinator: the shard is the home, Finished ends it. An interactive transaction that wrote nowhere
-(`only_read`) is committed without its home: Finished from every shard ends it. Messages are sent again, under the same
-id, to whoever leads now: an id counts once at a shard and at its home, so that is always safe.
+An attempt whose only shard is its home needs no coordinator, and ends with Finished. An interactive transaction that
+wrote nothing (`only_read`) ends when every shard has sent Finished, without its home. Unanswered messages are resent to
+the current leader under the same id. That is safe, because an id takes effect only once at each shard and home.
 
-*Invariants*: commit is proposed with all votes in, and never after an abort was told. "Did not happen" is said of a
-one-shard attempt only on the word of its home, or when no message left; of several shards when commit was never
-proposed, nor ever will be: of what only read, at any time. After `over` nothing is sent for the id but outcomes.
-
-The catalog's shard is asked last: every change of a table needs the same lock there, so nobody may hold it while he
-waits for the rows of one table.
+*Invariants*: the gateway proposes a commit only with all votes, and never after it has reported an abort. A one-shard
+attempt "did not happen" only if its home says so or no message was sent. Any other attempt did not happen if its commit
+was never proposed and never will be, which always holds for `only_read`. After OVER, only outcomes are sent. The
+catalog shard is asked last, because all DDL needs one lock there, which must not be held while waiting for rows.
 """
 
 from __future__ import annotations
@@ -52,28 +50,28 @@ EXECUTING, DECIDING, OVER = range(3)
 CATALOG = "s0"
 GONE = "its client had gone"
 SEND_AGAIN_TICKS = 20
-SHARD_MARGIN = 0.85  # of the time left: a shard gives up before its gateway does, so that its word arrives in time
+SHARD_MARGIN = 0.85  # a shard gets this share of the time left, so that its refusal reaches the gateway in time
 
 
 class Sender(Protocol):
-    """What an attempt needs of its gateway."""
+    """The gateway provides these services to an attempt."""
 
     node: int
     now: int
 
     def to_leader(self, group: str, message: Any) -> int:
-        """The node it was sent to; 0 when no leader is known and nothing left."""
+        """Sends to the group's leader and returns its node number. Returns 0 without sending if none is known."""
 
     def leader_of(self, group: str) -> int: ...
 
     def send(self, node: int, target: str, message: Any) -> None: ...
 
     def note(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
-        """For the trace of `txn` (nodes/core/txn/steps.py)."""
+        """Adds a step to the trace of `txn` (nodes/core/txn/steps.py)."""
 
 
 class Committed:
-    """How an attempt ended well: rows per shard, in order of its fragments."""
+    """The attempt committed. `rows` holds each shard's results in the order of its fragments."""
 
     __slots__ = ("commit_ts", "rows", "seen_ts")
 
@@ -84,7 +82,7 @@ class Committed:
 
 
 class Aborted:
-    """It did not happen and never will; `refusal` says why (cause and words)."""
+    """The attempt did not happen and never will. `refusal` gives the reason."""
 
     __slots__ = ("refusal",)
 
@@ -93,7 +91,7 @@ class Aborted:
 
 
 class Taken:
-    """It did not happen and never will: its client key belongs to `bound` already."""
+    """The attempt did not happen and never will, because its client key already has the record `bound`."""
 
     __slots__ = ("bound",)
 
@@ -102,7 +100,7 @@ class Taken:
 
 
 class Unknown:
-    """Nobody said; `why` in words."""
+    """The gateway did not learn the outcome, for the reason in `why`."""
 
     __slots__ = ("why",)
 
@@ -111,14 +109,14 @@ class Unknown:
 
 
 class Unsent:
-    """The deadline came before all shards had answered, `silent` did not, and none may commit: it did not happen."""
+    """The attempt did not happen: the `silent` shards had not answered by the deadline, and no shard can commit it."""
 
     def __init__(self, silent: list[str]) -> None:
         self.silent = silent
 
 
 class Last(NamedTuple):
-    """The last step of an interactive transaction at a shard, with which it ends there: see Execute."""
+    """Describes the final step of an interactive transaction at a shard. `Execute` explains the fields."""
 
     number: int = 0
     keep: int = 0
@@ -141,12 +139,11 @@ class _Part:
 
 
 class Attempt:
-    """`then(end)` is called once, with Committed, Aborted, Taken, Unknown or Unsent.
+    """Calls `then` once, with Committed, Aborted, Taken, Unknown or Unsent.
 
-    `accept(rows, then)` looks at all rows before commit is proposed; it calls `then`, at once or later, with a Refused
-    (expect_rows over shards), with what is to be bound with the commit (then the home is a coordinator group, also of
-    one shard), or with None. `last`: of each shard, when the transaction is interactive and has nothing left to run;
-    `only_read`: and may have written nowhere.
+    `accept(rows, then)` checks all rows before the commit is proposed. It passes to its callback, at once or later, a
+    Refused (`expect_rows` across shards), a KeyBinding (the home is then a coordinator group even for one shard), or
+    None. An interactive transaction passes its final step for each shard in `last`, and `only_read` if it never wrote.
     """
 
     def __init__(
@@ -177,18 +174,18 @@ class Attempt:
         self._decide_sent_at = 0
         self._binding: KeyBinding | None = None
         assert self._finish != COMMIT or len(parts) == 1, "a shard is the home of one-shard attempts only"
-        assert len(last) == len(parts) or not only_read, "what a shard confirms it holds already"
+        assert len(last) == len(parts) or not only_read, "a shard can only confirm a transaction that it holds"
 
     def start(self) -> None:
         for shard in self._awaited():
             self._send_execute(shard)
 
     def _awaited(self) -> list[str]:
-        """The shards whose answers have to come now."""
+        """Returns the shards whose answers are needed next."""
         silent = [shard for shard, part in self._parts.items() if part.rows is None]
         return [shard for shard in silent if shard != CATALOG] or silent
 
-    # -- answers of shards
+    # -- answers from shards
 
     def on_voted(self, message: Voted) -> None:
         part = self._parts.get(message.shard)
@@ -225,11 +222,11 @@ class Attempt:
             return
         sent_to, part.sent_to = part.sent_to, 0
         if message.leader not in (0, sent_to) and message.leader == self._sender.leader_of(message.shard):
-            self._send_execute(message.shard)  # who leads but does not serve yet is asked again at the next tick
+            self._send_execute(message.shard)  # a leader that does not serve yet is asked again at the next tick
 
     def on_wound(self, message: Wound) -> None:
-        """An older one waits for a prepared part; who has all votes already waits for nothing and goes on. The
-        shard may not know that this one was dated, so the ages are compared again."""
+        """Aborts for an older transaction that waits for a prepared part, unless this one is already deciding. Compares
+        the ages again, because the shard may not know that this transaction was dated."""
         is_older = message.age != b"" and self.age + self.txn < message.age
         if self.state == EXECUTING and self._finish == PREPARE and not is_older:
             self._sender.note(steps.WOUNDED, self.txn, message.shard, message.winner)
@@ -239,7 +236,7 @@ class Attempt:
             self._abort(refusal)
 
     def date(self, age: bytes) -> None:
-        """It has run for a while. Shards that have not answered compare it by its new age; see ages.py."""
+        """Sets the attempt's age, and sends it to the shards that have not answered yet (ages.py)."""
         self.age = age
         for shard, part in self._parts.items():
             if self.state == EXECUTING and part.rows is None and part.was_sent:
@@ -251,21 +248,21 @@ class Attempt:
 
     @property
     def may_be_withdrawn(self) -> bool:
-        """It never proposes commit, and has not told yet that all shards have confirmed it."""
+        """Returns whether the attempt only read, so never proposes a commit, and has not reported its end yet."""
         return self._finish == CONFIRM and self.state != OVER
 
     def withdraw(self) -> None:
-        """It never happens. `then` is not called: who withdraws it knows."""
-        assert self.may_be_withdrawn, "a commit that may be proposed is for the home to stop"
+        """Aborts the attempt without calling `then`, because the caller already knows the outcome."""
+        assert self.may_be_withdrawn, "only the home can stop a commit that may have been proposed"
         self.state = OVER
-        self._tell(False, 0)
+        self._send_outcome(False, 0)
 
     def abandon(self) -> None:
-        """Nobody waits for its end any more: it is aborted, unless its commit may be proposed already."""
+        """Aborts an attempt that nobody waits for, unless its commit may already be proposed."""
         if self.state != EXECUTING:
             return
-        self._tell(False, 0)
-        if self._finish == COMMIT:  # its shard may have appended it
+        self._send_outcome(False, 0)
+        if self._finish == COMMIT:  # the shard may have appended the commit
             self._end(Unknown(GONE))
         else:
             self._end(Aborted(Refused(self.txn, self.home, ENDED, error=ErrorInfo("aborted", GONE, "57014"))))
@@ -274,7 +271,7 @@ class Attempt:
 
     def _on_accepted(self, accepted: Refused | KeyBinding | None) -> None:
         if self.state != EXECUTING:
-            return  # wounded or out of time meanwhile
+            return  # the attempt was wounded or timed out meanwhile
         if isinstance(accepted, Refused):
             self._abort(accepted)
             return
@@ -293,7 +290,7 @@ class Attempt:
             self._end(Unknown("its home has forgotten what became of it"))
             return
         self._sender.note(steps.DECIDED, self.txn, self.home, (message.commit, message.commit_ts, message.reason))
-        self._tell(message.commit, message.commit_ts)
+        self._send_outcome(message.commit, message.commit_ts)
         if message.commit:
             self._end(Committed(message.commit_ts, self._rows(), message.commit_ts))
         elif message.bound is not None:
@@ -317,7 +314,7 @@ class Attempt:
             self._send_decide()
 
     def _is_due(self, group: str, sent_to: int, sent_at: int) -> bool:
-        """Again: to another leader at once, to the same one when it has been silent for long."""
+        """Returns whether to resend: at once to a new leader, or after SEND_AGAIN_TICKS to the same one."""
         leader = self._sender.leader_of(group)
         return leader != 0 and (leader != sent_to or self._sender.now - sent_at >= SEND_AGAIN_TICKS)
 
@@ -326,7 +323,7 @@ class Attempt:
             self._end(Unknown("no answer by the deadline"))
             return
         if self._finish != COMMIT:
-            self._tell(False, 0)
+            self._send_outcome(False, 0)
         self._end(Unsent(self._awaited()))
 
     # -- sending and ending
@@ -347,12 +344,12 @@ class Attempt:
         self._sender.note(steps.ASKED, self.txn, self.home, self._decide_sent_to)
 
     def _abort(self, refusal: Refused) -> None:
-        """Of several shards: commit was never proposed and never will be, so it is certain."""
+        """Ends as aborted. For several shards this is certain, because the commit is now never proposed."""
         if self._finish != COMMIT:
-            self._tell(False, 0)
+            self._send_outcome(False, 0)
         self._end(Aborted(refusal))
 
-    def _tell(self, commit: bool, commit_ts: int) -> None:
+    def _send_outcome(self, commit: bool, commit_ts: int) -> None:
         for shard, part in self._parts.items():
             if part.was_sent:
                 self._sender.to_leader(shard, Outcome(self.txn, commit, commit_ts, self.home))

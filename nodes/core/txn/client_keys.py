@@ -1,13 +1,11 @@
-"""What the home's leader answers of client keys (`Idempotency-Key`): to whom they belong, and their fences.
+"""A coordinator group's leader looks up and fences client keys (`Idempotency-Key`). decisions.py applies the entries.
 
     gateway ── AskKey ─> read index ─> KeyKnown
     gateway ── AskKey(fence) ─> read index ─> oracle value ─> FenceKey in the log ─> KeyKnown
 
-The entries themselves, and what a commit does with its key, are in nodes/core/txn/decisions.py.
-
-*Invariants*: nothing is told of a key but after a read index begun when it was asked, or after the entry that made it
-true. A fence is dated by an oracle value drawn for it here, when it is proposed; one that stands is dated anew, for
-whoever hears of it relies on it from then on. docs/architecture/6-two-phase-commit.md.
+*Invariants*: every answer follows a read index that began after the question, or the entry that made the answer true.
+Each fence is dated with a fresh oracle timestamp when it is proposed. Fencing a key again renews the date, because the
+new caller relies on the fence from then on. See docs/architecture/6-two-phase-commit.md.
 """
 
 from __future__ import annotations
@@ -19,17 +17,17 @@ from nodes.core.txn.messages import AskKey, KeyKnown, KeyRecord
 
 
 class ClientKeys:
-    """One time of leadership."""
+    """Each leadership has its own instance."""
 
     def __init__(self, state: CoordinatorState, host: Host) -> None:
         self._state = state
         self._host = host
-        self._fences: dict[bytes, list[AskKey]] = {}  # who waits for an entry
-        self._being_bound: dict[bytes, bytes] = {}  # id -> its key, while it is decided
+        self._fences: dict[bytes, list[AskKey]] = {}  # the questions that wait for a FenceKey entry
+        self._being_bound: dict[bytes, bytes] = {}  # maps an id to its key while the id is being decided
         self._is_over = False
 
     def end(self) -> None:
-        """The leadership is over: answers of the log and the oracle come too late."""
+        """Ends the leadership, so that later callbacks from the log and the oracle lead to a refusal."""
         self._is_over = True
 
     # -- commits
@@ -37,8 +35,8 @@ class ClientKeys:
     def on_decide(self, txn: bytes, key: bytes) -> None:
         self._being_bound[txn] = key
 
-    def taker(self, txn: bytes) -> KeyRecord | None:
-        """To what the key belongs under which `txn` was not committed."""
+    def owner_of_key(self, txn: bytes) -> KeyRecord | None:
+        """Returns the record that already owns the key of the aborted `txn`."""
         key = self._being_bound.get(txn)
         return self._state.key(key) if key is not None else None
 
@@ -54,12 +52,12 @@ class ClientKeys:
             elif message.fence and self._may_fence(message):
                 self._fence(message)
             else:
-                self._tell(message)
+                self._answer(message)
 
         self._host.confirm(then)
 
     def _may_fence(self, message: AskKey) -> bool:
-        """Unless it is bound, or it may have been, as the asker names a time from before it was first sent."""
+        """A key can be fenced unless it is bound, or a binding made after `message.since` may have been forgotten."""
         known = self._state.key(message.key)
         return (known is None or not known.txn) and not self._state.is_before_mark(message.since)
 
@@ -74,18 +72,18 @@ class ClientKeys:
         self._host.timestamp(propose)
 
     def on_fenced(self, entry: FenceKey) -> None:
-        """It is applied. Where the mark has passed its date already it is asked for once more."""
+        """Answers the questions that waited for this fence. Fences again if the mark has already passed its date."""
         for message in self._fences.pop(entry.key, ()):
             if self._state.key(entry.key) is None and self._may_fence(message):
                 self._fence(message)
             else:
-                self._tell(message)
+                self._answer(message)
 
-    def _tell(self, message: AskKey) -> None:
+    def _answer(self, message: AskKey) -> None:
         answer = KeyKnown(message.number, self._state.key(message.key), self._state.marks.forgotten)
         self._host.send(message.gateway, GATEWAY, answer)
 
 
 def refuse_key(host: Host, message: AskKey) -> None:
-    """This replica does not lead the home."""
+    """Answers that this replica does not lead the key's home."""
     host.send(message.gateway, GATEWAY, KeyKnown(message.number, None, 0, leads=False, leader=host.leader))

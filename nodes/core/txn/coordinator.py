@@ -1,14 +1,12 @@
-"""The state machine of a coordinator group: decisions, and on `c1` the oracle.
+"""A coordinator group's state machine decides transactions, and on `c1` also runs the oracle.
 
-The first decision for an id counts; every later one is answered with it. `commit_ts` is drawn when all votes are in:
-where the oracle lives in the same group its leader stamps the entry itself, elsewhere the leader asks the oracle.
-A transaction is committed when its DecideTxn is applied here at the home's leader.
+The first decision for an id counts, and answers all later requests. `commit_ts` is drawn once all votes are in. The
+leader of `c1` issues it itself, and other leaders ask the oracle. A transaction is committed when the home's leader has
+applied its DecideTxn. See docs/architecture/6-two-phase-commit.md.
 
-*Invariants*: at most one decision per id. A commit is told to every participant until each has acknowledged; then
-DoneTxns. Nobody takes `commit_ts` from anywhere but the applied record. The mark below which decisions are forgotten
-moves through the log and never passes a commit that is not done, nor an id that is being decided.
-
-See docs/architecture/6-two-phase-commit.md.
+*Invariants*: an id has at most one decision. A commit is resent until every participant has acknowledged it, and then
+DoneTxns is logged. `commit_ts` is read only from the applied record. The mark below which decisions are forgotten moves
+through the log, and never passes an unacknowledged commit or an id that is being decided.
 """
 
 from __future__ import annotations
@@ -41,29 +39,29 @@ from nodes.core.txn.messages import Acknowledge, AskFate, AskKey, Decide, Decide
 from nodes.requests import ABORTED, COMMITTED, EXPIRED, UNDECIDED
 
 RESERVATION_MS = 3_000
-TELL_AGAIN_TICKS = 20
+RESEND_TICKS = 20
 DONE_BATCH = 512
 
 
 class Leadership:
-    """What the leader of a coordinator group has in memory."""
+    """Holds the in-memory state of a coordinator group's leader."""
 
     def __init__(self, state: CoordinatorState, host: Host) -> None:
         self.oracle = Oracle()
         self.oracle.lead(state.reserved)
-        self.gateways: dict[bytes, list[int]] = {}  # who waits for the decision
+        self.gateways: dict[bytes, list[int]] = {}  # the gateways that wait for each decision
         self.proposed: set[bytes] = set()
-        self.doubters: dict[bytes, dict[str, InDoubt]] = {}  # by shard
+        self.doubters: dict[bytes, dict[str, InDoubt]] = {}  # by id, then by shard
         self.fates: dict[bytes, list[AskFate]] = {}
         self.unacknowledged: dict[bytes, list[str]] = {t: list(d.participants) for t, d in state.undone.items()}
-        self.tell_at: dict[bytes, int] = dict.fromkeys(state.undone, host.now)
+        self.resend_at: dict[bytes, int] = dict.fromkeys(state.undone, host.now)
         self.done: list[bytes] = []
         self.keys = ClientKeys(state, host)
-        self.held: list[Callable[[], bool]] = []  # what waits for a reservation; True: served
+        self.held: list[Callable[[], bool]] = []  # jobs that wait for a reservation; each returns True once served
 
 
 class Coordinator:
-    """One replica's state machine (`Machine` of nodes/core/host.py). `clock_ms` is the majority's clock."""
+    """Implements `Machine` (nodes/core/host.py). The host's `clock_ms` is the majority's clock."""
 
     def __init__(self, store: Decisions, host: Host, has_oracle: bool) -> None:
         self.host = host
@@ -97,7 +95,7 @@ class Coordinator:
         self._reserve(self.leading)
 
     def conclude(self) -> None:
-        """What it means to propose it has proposed."""
+        """Does nothing, because no deferred proposal needs to precede a handover."""
 
     def unlead(self) -> None:
         assert self.leading is not None, "only a leader stops leading"
@@ -120,11 +118,11 @@ class Coordinator:
         if isinstance(message, Decide):
             self.host.send(message.gateway, GATEWAY, NotHome(message.txn, self.host.group, leader))
         elif isinstance(message, AskFate):
-            self.host.send(message.gateway, GATEWAY, FateKnown(message.number, message.txn, "", 0, "", leader))
+            self.host.send(message.gateway, GATEWAY, FateKnown(message.number, message.txn, "", 0, "", leader=leader))
         elif isinstance(message, AskKey):
             refuse_key(self.host, message)
         elif isinstance(message, TimestampRequest | InDoubt | Acknowledge):
-            # Who asked holds no replica of this group and would go on asking here.
+            # The sender has no replica of this group, and would keep asking this node without a hint.
             self.host.send(sender, GATEWAY, NotHome(b"", self.host.group, leader))
 
     def flush(self) -> None:
@@ -138,9 +136,9 @@ class Coordinator:
             return
         self._reserve(leading)
         self._flush_done(leading)
-        for txn, due in list(leading.tell_at.items()):
+        for txn, due in list(leading.resend_at.items()):
             if due <= self.host.now:
-                self._tell(leading, txn)
+                self._resend_outcome(leading, txn)
 
     # -- decisions
 
@@ -160,7 +158,7 @@ class Coordinator:
             self._stamp(leading, message)
 
     def _stamp(self, leading: Leadership, message: Decide) -> None:
-        """Draw commit_ts, now that all votes are in, and propose the commit with it."""
+        """Draws the commit timestamp, now that all votes are in, and proposes the commit."""
         stamp_here = partial(self._stamp_here, leading, message)
         if not self.has_oracle:
             self.host.timestamp(partial(self._propose_commit, leading, message))
@@ -168,7 +166,7 @@ class Coordinator:
             self._hold(leading, stamp_here)
 
     def _stamp_here(self, leading: Leadership, message: Decide) -> bool:
-        """False: no timestamp is reserved."""
+        """Proposes the commit with a timestamp of the local oracle. Returns False if the reservation is used up."""
         ts = leading.oracle.take(1, self.host.clock_ms)
         if ts:
             self._propose_commit(leading, message, ts)
@@ -180,8 +178,8 @@ class Coordinator:
             self.host.propose(encode(commit))
 
     def _decide_abort(self, txn: bytes, reason: str) -> None:
-        """Behind a commit that is proposed already it changes nothing: the first one applied counts."""
-        self.host.propose(encode(DecideTxn(txn, False, 0, [], reason)))
+        """Proposes an abort. It has no effect after a proposed commit, because the first applied decision counts."""
+        self.host.propose(encode(DecideTxn(txn, commit=False, commit_ts=0, participants=[], reason=reason)))
 
     def _on_applied(self, leading: Leadership, entry: CoordinatorEntry) -> None:
         if isinstance(entry, Reserve):
@@ -190,33 +188,33 @@ class Coordinator:
         elif isinstance(entry, FenceKey):
             leading.keys.on_fenced(entry)
         elif isinstance(entry, DoneTxns):
-            for txn in entry.txns:  # a decision that came behind the first may have it told anew
+            for txn in entry.txns:  # a duplicate decision may have restarted the resending
                 leading.unacknowledged.pop(txn, None)
-                leading.tell_at.pop(txn, None)
+                leading.resend_at.pop(txn, None)
         elif isinstance(entry, DecideTxn):
             self._on_decided(leading, entry.txn, self.state.decision(entry.txn))
 
     def _on_decided(self, leading: Leadership, txn: bytes, decision: DecideTxn | None) -> None:
-        """None: the mark had passed it, so it took no effect."""
+        """Answers everything that waits for `txn`. `decision` is None if the id had expired before its entry."""
         leading.proposed.discard(txn)
         if decision is not None and decision.commit and txn in self.state.undone and txn not in leading.unacknowledged:
             leading.unacknowledged[txn] = list(decision.participants)
-            leading.tell_at[txn] = self.host.now + TELL_AGAIN_TICKS
+            leading.resend_at[txn] = self.host.now + RESEND_TICKS
         for gateway in leading.gateways.pop(txn, ()):
             self._answer(leading, gateway, txn, decision)
         leading.keys.on_answered(txn)
         for doubter in leading.doubters.pop(txn, {}).values():
             self._send_outcome(doubter, decision)
         for question in leading.fates.pop(txn, ()):
-            self._tell_fate(question)
+            self._report_fate(question)
 
     def _answer(self, leading: Leadership, gateway: int, txn: bytes, decision: DecideTxn | None) -> None:
         if decision is None:
-            answer = Decided(txn, False, 0, "expired", expired=True)
+            answer = Decided(txn, commit=False, commit_ts=0, reason="expired", expired=True)
         else:
             answer = Decided(txn, decision.commit, decision.commit_ts, decision.reason)
             if not decision.commit:
-                answer.bound = leading.keys.taker(txn)
+                answer.bound = leading.keys.owner_of_key(txn)
         self.host.send(gateway, GATEWAY, answer)
 
     # -- participants
@@ -233,14 +231,14 @@ class Coordinator:
             self._decide_abort(message.txn, "in doubt: its gateway did not decide in time")
 
     def _send_outcome(self, doubter: InDoubt, decision: DecideTxn | None) -> None:
-        """Without a decision, for it is forgotten, the outcome is abort: a commit is forgotten only when it is done."""
+        """Sends the decision. A forgotten one was an abort, because commits are kept until all shards acknowledge."""
         commit, commit_ts = (decision.commit, decision.commit_ts) if decision is not None else (False, 0)
         outcome = Outcome(doubter.txn, commit, commit_ts, self.host.group)
         self.host.send(doubter.node, doubter.shard, outcome)
 
-    def _tell(self, leading: Leadership, txn: bytes) -> None:
+    def _resend_outcome(self, leading: Leadership, txn: bytes) -> None:
         decision = self.state.undone[txn]
-        leading.tell_at[txn] = self.host.now + TELL_AGAIN_TICKS
+        leading.resend_at[txn] = self.host.now + RESEND_TICKS
         for shard in leading.unacknowledged[txn]:
             outcome = Outcome(txn, decision.commit, decision.commit_ts, self.host.group)
             self.host.to_leader(shard, outcome)
@@ -253,7 +251,7 @@ class Coordinator:
             waiting.remove(message.shard)
             if not waiting:
                 del leading.unacknowledged[txn]
-                del leading.tell_at[txn]
+                del leading.resend_at[txn]
                 leading.done.append(txn)
 
     def _flush_done(self, leading: Leadership) -> None:
@@ -264,14 +262,14 @@ class Coordinator:
     # -- forgetting
 
     def _forget(self) -> None:
-        """Every replica notes what is how old (elapsed.py), and the leader moves the mark."""
+        """Notes the newest timestamp on every replica (elapsed.py), and moves the mark on the leader."""
         if self.host.now < self._forget_at:
             return
         self._forget_at = self.host.now + max(1, self.host.constants.watermark_every_ms // TICK_MS)
         self._elapsed.note(self.state.seen_ts)
         leading = self.leading
         if leading is None or self.state.newest() <= self.state.marks.forgotten:
-            return  # an idle group would write for ever
+            return  # otherwise an idle group would keep writing
 
         def propose(ts: int) -> None:
             if self.leading is leading:
@@ -294,15 +292,15 @@ class Coordinator:
                 leading.fates.setdefault(message.txn, []).append(message)
                 self._decide_abort(message.txn, FENCED)
             else:
-                self._tell_fate(message)
+                self._report_fate(message)
 
         self.host.confirm(then)
 
     def _is_open(self, txn: bytes) -> bool:
-        """Can it still be decided?"""
+        """Returns whether the transaction can still be decided."""
         return self.state.decision(txn) is None and not self.state.is_expired(txn)
 
-    def _tell_fate(self, message: AskFate) -> None:
+    def _report_fate(self, message: AskFate) -> None:
         decision = self.state.decision(message.txn)
         if decision is None:
             state = EXPIRED if self.state.is_expired(message.txn) else UNDECIDED
@@ -321,14 +319,14 @@ class Coordinator:
         serve = partial(self._serve_timestamps, leading, message)
 
         def then(confirmed: bool) -> None:
-            # The round began after the question had come, so a deposed leader answers nothing.
+            # The round began after the request arrived, so a deposed leader never answers.
             if confirmed and self.leading is leading and not serve():
                 self._hold(leading, serve)
 
         self.host.confirm(then, is_read=False)
 
     def _serve_timestamps(self, leading: Leadership, message: TimestampRequest) -> bool:
-        """False: none are reserved."""
+        """Sends the timestamps, or returns False if the reservation is used up."""
         first = leading.oracle.take(message.count, self.host.clock_ms)
         if first:
             self.host.send(message.node, GATEWAY, TimestampReply(message.boot, message.number, first))

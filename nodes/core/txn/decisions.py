@@ -1,13 +1,12 @@
-"""The replicated state of a coordinator group: decisions, the oracle's reservation, and how far all that is forgotten.
+"""Holds a coordinator group's replicated state: decisions, client keys, the oracle's reservation and the expiry mark.
 
-The first decision for an id counts; a commit with a client key that belongs to something else already counts as an
-abort of its id, on every replica. What was applied since the last `flush` is in memory and in the log; `flush` puts
-it into the store, in one local transaction for many entries. Lookups look at memory first.
+The first decision for an id counts. Every replica turns a commit into an abort if its client key is already taken.
+Applied entries stay in memory until `flush` writes many of them in one local transaction. Lookups check memory first.
 
-*Invariants*: a key is bound by a commit alone, or by a fence, and to one thing until the mark has passed its date; each
-fence renews the date. A state built from its store, and given the entries behind the store's applied slot, is the state
-that never was restarted. A decision at or below the mark that is unknown takes no effect. A commit that is not done is
-in memory, and no mark passes it.
+*Invariants*: only a commit or a fence binds a key, and the binding lasts until the mark passes its date. Each fence
+renews that date. Reopening the store and applying the later entries gives the same state as never restarting. A
+decision for an unknown id at or below the mark has no effect. An unacknowledged commit stays in memory, and the mark
+never passes it. See docs/architecture/6-two-phase-commit.md.
 """
 
 from __future__ import annotations
@@ -38,8 +37,8 @@ FORGET_A_TICK = 500
 
 
 class CoordinatorState:
-    """`undone`: commits that not all participants have acknowledged. `marks` as in nodes/core/engine.py. `decided`: by
-    the entry that was applied last, None if it decided nothing."""
+    """`undone` holds the commits that some participant has yet to acknowledge. `decided` is the decision that the last
+    applied entry made, or None."""
 
     def __init__(self, store: Decisions) -> None:
         self.store = store
@@ -51,19 +50,19 @@ class CoordinatorState:
         self._epoch = store.epoch
         self._decided = RememberedIds(ids.last_of(store.newest()))
         self._recent: dict[bytes, DecideTxn] = {}  # decided since the last flush
-        self._done: dict[bytes, None] = {}  # done since then, but decided before
-        self._keys: dict[bytes, KeyRecord] = {}  # bound or fenced since then
-        self._members: Configuration | None = None  # if they changed since then
+        self._done: dict[bytes, None] = {}  # decided before the last flush, and acknowledged since
+        self._keys: dict[bytes, KeyRecord] = {}  # bound or fenced since the last flush
+        self._members: Configuration | None = None  # set if the members have changed since the last flush
         self._has_to_forget = True
         self._flushed_at = 0
 
     @property
     def reserved(self) -> int:
-        """Up to here the oracle may have given."""
+        """Returns the highest timestamp that the oracle may have issued."""
         return self.marks.reserved
 
     def decision(self, txn: bytes) -> DecideTxn | None:
-        """The decision that counts, if there is one and it is still kept."""
+        """Returns the decision for `txn`, or None if there is none or it was forgotten."""
         known = self._recent.get(txn) or self.undone.get(txn)
         if known is None and txn in self._decided and (record := self.store.decision(txn)) is not None:
             known = decode_decision(record)
@@ -79,28 +78,28 @@ class CoordinatorState:
         return {each.txn: each.commit_ts for each in decisions}, end
 
     def key(self, key: bytes) -> KeyRecord | None:
-        """What a client key belongs to, as long as that is kept."""
+        """Returns the record of a client key, unless it has expired."""
         known = self._keys.get(key)
         if known is None and (record := self.store.key(key)) is not None:
             known = decode_key_record(record)
         return known if known is not None and known.date > self.marks.forgotten else None
 
     def is_expired(self, txn: bytes) -> bool:
-        """May a decision have been here, and be gone?"""
+        """Returns whether a decision for this id may have been forgotten."""
         return ids.time_of(txn) <= self.marks.forgotten
 
     def is_before_mark(self, since: int) -> bool:
-        """Does who names this time (0: none) speak of one of which records may be gone?"""
+        """Returns whether records from the time `since` may have been forgotten. 0 means that no time was given."""
         return 0 < since <= self.marks.forgotten
 
     def newest(self) -> int:
-        """The greatest date of a decision or a key that is remembered; 0 if none is."""
+        """Returns the latest date of any remembered decision or key, or 0."""
         recent = max(map(ids.time_of, self._recent), default=0)
         return max(self.store.newest(), recent, max((record.date for record in self._keys.values()), default=0))
 
     def apply(self, entry: Entry) -> CoordinatorEntry | None:
-        """The decoded entry; None for nothing."""
-        assert entry.slot == self.applied + 1, "entries come without gaps"
+        """Applies an entry and returns it decoded. Returns None for a no-op or a membership change."""
+        assert entry.slot == self.applied + 1, "entries must arrive without gaps"
         self.decided = None
         self.applied = entry.slot
         self._epoch = max(self._epoch, entry.epoch)
@@ -136,12 +135,12 @@ class CoordinatorState:
             self.undone[decision.txn] = decision
 
     def _bind(self, decision: DecideTxn, binding: KeyBinding) -> DecideTxn:
-        """The decision that counts: the commit, if its key is free, else an abort."""
+        """Binds the key and returns the commit, or returns an abort if the key is taken."""
         txn, ts = decision.txn, decision.commit_ts
         if self.key(binding.key) is not None:
-            return DecideTxn(txn, False, 0, [], KEY_TAKEN)
-        self._keys[binding.key] = KeyRecord(txn, ts, ts, binding.digest, binding.result)
-        return DecideTxn(txn, True, ts, decision.participants, "")
+            return DecideTxn(txn, commit=False, commit_ts=0, participants=[], reason=KEY_TAKEN)
+        self._keys[binding.key] = KeyRecord(txn, commit_ts=ts, date=ts, digest=binding.digest, result=binding.result)
+        return DecideTxn(txn, commit=True, commit_ts=ts, participants=decision.participants, reason="")
 
     def _on_fence(self, fence: FenceKey) -> None:
         known = self.key(fence.key)
@@ -155,18 +154,18 @@ class CoordinatorState:
                 self._done[txn] = None
 
     def tick(self, now: int) -> None:
-        """Flush what is due, and remove some of what is forgotten."""
+        """Flushes when that is due, and deletes a batch of expired records."""
         is_due = self.applied - self.store.applied >= FLUSH_ENTRIES or now - self._flushed_at >= FLUSH_TICKS
         if is_due:
             self._flushed_at = now
-            with suppress(StoreBlocked):  # it stays in memory until the store can be written again
+            with suppress(StoreBlocked):  # the changes stay in memory until the store is writable again
                 self.flush()
         if self._has_to_forget and self.store.applied == self.applied:
             with suppress(StoreBlocked):
                 self._has_to_forget = self.store.forget(FORGET_A_TICK)
 
     def flush(self) -> None:
-        """Everything that was applied, into the store."""
+        """Writes all applied entries to the store."""
         store = self.store
         if self.applied == store.applied:
             return

@@ -1,12 +1,11 @@
-"""How long ago the oracle gave its values, by the ticks of one replica.
+"""Measures in one replica's ticks how long ago the oracle issued a timestamp (docs/architecture/11-clocks.md).
 
-Oracle time follows the clocks, and clocks jump. What is kept for a stated time must not end earlier when they do, so
-nothing is forgotten because of the difference between two timestamps. Instead, each replica notes now and then the
-newest value that it knows of. A value that was noted an hour ago was given at least an hour ago, and so were all
-smaller ones.
+Oracle time follows the wall clocks, which can jump. A jump must not shorten a retention period, so expiry never depends
+on the difference between two timestamps. Instead, each replica periodically notes the newest timestamp that it knows. A
+value noted an hour ago was issued at least an hour ago, and so were all smaller ones.
 
-*Invariant*: no value counts as older than it is. A replica that starts has noted nothing yet, and ticks do not count
-while a node is stopped: both only make it keep things for longer.
+*Invariant*: no value counts as older than it is. A restart loses the notes, and ticks pause while a node is stopped.
+Both only make the replica keep data longer.
 """
 
 from __future__ import annotations
@@ -21,20 +20,20 @@ from nodes.core.replicated_log import TICK_MS
 class Elapsed:
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._noted: list[tuple[int, int]] = []  # (tick, value), both rise
+        self._noted: list[tuple[int, int]] = []  # (tick, timestamp), ascending in both
 
     def note(self, ts: int) -> None:
-        """The oracle has given `ts` by now."""
+        """Notes that the oracle has issued `ts` by now."""
         if not self._noted or ts > self._noted[-1][1]:
             self._noted.append((self._host.now, ts))
         constants = self._host.constants
         del self._noted[: max(0, self._noted_before(max(constants.outcomes_kept_ms, constants.history_kept_ms)) - 1)]
 
     def given_before(self, age_ms: int) -> int:
-        """The largest value that certainly was given so long ago; 0 if none is known."""
+        """Returns the largest value that was certainly issued at least `age_ms` ago, or 0 if none is known."""
         count = self._noted_before(age_ms)
         return self._noted[count - 1][1] if count else 0
 
     def _noted_before(self, age_ms: int) -> int:
-        """How many. The tick in which a value was noted had begun before, so it does not count."""
+        """Counts the notes that are at least `age_ms` old. The tick of a note was partly over, so it is not counted."""
         return bisect_right(self._noted, self._host.now - 1 - age_ms // TICK_MS, key=itemgetter(0))

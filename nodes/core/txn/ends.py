@@ -1,11 +1,11 @@
-"""Ends of prepared transactions that a shard leader was told, and has not applied yet.
+"""A shard's leader delays the EndTxn entries of prepared transactions, to batch them with other entries.
 
-Nobody waits for an end but who wants what it holds. So while an entry of another transaction is to come here, the end
-goes along with the next one, in one message and one sync; alone it would cost as much as a prepare. It is proposed at
-once when none is to come or somebody waits, and at the next tick in any case.
+Only transactions that need its locks or rows wait for an EndTxn, and on its own it costs as much as a prepare. So while
+another entry is expected, the two share one message and one sync. An EndTxn is proposed at once if no entry is expected
+or something waits for it, and otherwise at the next tick at the latest.
 
-*Invariant*: what waits here is known elsewhere, and a leadership that ends may lose it: a commit is told again by its
-home until the end is acknowledged, and whoever leads next asks about what it finds prepared (`recovery.py`).
+*Invariant*: a leader may safely lose the delayed entries. The home resends a commit until it is acknowledged, and the
+next leader asks about every prepared transaction (recovery.py).
 """
 
 from __future__ import annotations
@@ -17,45 +17,45 @@ from nodes.core.txn.entries import EndTxn, encode
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.states import APPENDED, ASKING, LOCKING, Active
 
-_BRING_ENTRIES = (LOCKING, ASKING, APPENDED)  # most of them, and soon
+_BRING_ENTRIES = (LOCKING, ASKING, APPENDED)  # most transactions in these states soon cause an entry
 
 
 class Ends:
-    """Of one time of leadership. `active`: those that the leader executes, and has not prepared."""
+    """Each leadership has its own instance. `active` holds the running transactions that are not prepared yet."""
 
     def __init__(self, state: ShardState, host: Host, active: Mapping[bytes, Active]) -> None:
         self._state = state
         self._host = host
         self._active = active
-        self._told: set[bytes] = set()  # not applied yet
+        self._unapplied: set[bytes] = set()  # ids whose outcome is known but not applied yet
         self._waiting: list[EndTxn] = []  # not proposed yet
 
     def add(self, txn: bytes, commit: bool, commit_ts: int, is_awaited: bool) -> None:
-        """The outcome of one that is prepared here. It may be told more than once."""
-        if txn in self._told:
+        """Queues the outcome of a prepared transaction. Ignores duplicates."""
+        if txn in self._unapplied:
             return
-        self._told.add(txn)
+        self._unapplied.add(txn)
         self._waiting.append(EndTxn(txn, commit, commit_ts))
         if is_awaited:
             self.propose()
         else:
-            self.look()
+            self.propose_if_idle()
 
-    def look(self) -> None:
-        """Propose those that wait, unless there is something to wait for."""
+    def propose_if_idle(self) -> None:
+        """Proposes the delayed entries, unless another entry is expected."""
         if self._waiting and not self._is_entry_to_come():
             self.propose()
 
     def on_applied(self, txn: bytes) -> None:
-        self._told.discard(txn)
+        self._unapplied.discard(txn)
 
     def propose(self, *entries: bytes) -> None:
-        """All that wait, now, and these behind them."""
+        """Proposes all delayed entries now, followed by `entries`."""
         waiting, self._waiting = self._waiting, []
         for data in (*map(encode, waiting), *entries):
             self._host.propose(data)
 
     def _is_entry_to_come(self) -> bool:
-        if len(self._state.prepared) > len(self._told):
+        if len(self._state.prepared) > len(self._unapplied):
             return True
         return any(each.state in _BRING_ENTRIES for each in self._active.values())

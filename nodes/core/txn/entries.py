@@ -1,7 +1,4 @@
-"""What shards and homes write in their logs about transactions, and what their stores keep of them.
-
-Who proposes which entry, and when, is told by nodes/core/txn/messages.py. Tags: 40-59.
-"""
+"""Defines the log entries (tags 40-59) and stored records of transactions. messages.py shows when each is proposed."""
 
 from __future__ import annotations
 
@@ -13,13 +10,13 @@ from nodes.core.txn.messages import KeyBinding
 from nodes.errors import ErrorInfo
 from nodes.sql.schema import Ddl, Image, ShardRows
 
-FENCED = "fenced"  # why it was aborted: somebody asked that it never happen
+FENCED = "fenced"  # the reason of an abort that a fence caused
 
 # -- entries of shard logs
 
 
 class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
-    """A participant's promise: whoever leads the shard can commit it. `locks` are (table, key, mode number)."""
+    """Promises that any leader of this shard can commit the transaction. `locks` are (table, key, mode number)."""
 
     txn: bytes
     age: bytes
@@ -32,8 +29,8 @@ class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
 
 
 class CommitTxn(msgspec.Struct, array_like=True, tag=41):
-    """A one-shard transaction whose home this shard is: this entry is its commit. `commit_ts` 0: it changed nothing,
-    and is recorded so that a late copy of its Execute, which would change something, is answered from the record."""
+    """Commits a one-shard transaction at its home. `commit_ts` is 0 if it changed nothing. It is logged even then,
+    because a late duplicate of its Execute might change something, and must be answered from the record."""
 
     txn: bytes
     images: list[Image]
@@ -43,7 +40,7 @@ class CommitTxn(msgspec.Struct, array_like=True, tag=41):
 
 
 class EndTxn(msgspec.Struct, array_like=True, tag=42):
-    """The outcome of a prepared transaction."""
+    """Commits or aborts a prepared transaction."""
 
     txn: bytes
     commit: bool
@@ -51,7 +48,7 @@ class EndTxn(msgspec.Struct, array_like=True, tag=42):
 
 
 class AbortTxn(msgspec.Struct, array_like=True, tag=43):
-    """This id will never commit here: a fence, or an abort that the gateway must be able to rely on; its `error`."""
+    """Ensures that this id never commits here. It records a fence, or an abort that the gateway must rely on."""
 
     txn: bytes
     reason: str
@@ -59,7 +56,7 @@ class AbortTxn(msgspec.Struct, array_like=True, tag=43):
 
 
 class MoveMarks(msgspec.Struct, array_like=True, tag=47):
-    """What lies at or below these oracle timestamps is forgotten from here on (nodes/core/engine.py, Marks)."""
+    """Advances the shard's marks to these oracle timestamps (`Marks` in nodes/core/engine.py)."""
 
     late: int
     home: int
@@ -70,7 +67,7 @@ class MoveMarks(msgspec.Struct, array_like=True, tag=47):
 
 
 class DecideTxn(msgspec.Struct, array_like=True, tag=44):
-    """The first for an id counts."""
+    """Decides a transaction. Only the first decision for an id counts."""
 
     txn: bytes
     commit: bool
@@ -81,13 +78,13 @@ class DecideTxn(msgspec.Struct, array_like=True, tag=44):
 
 
 class DoneTxns(msgspec.Struct, array_like=True, tag=45):
-    """All participants of these commits have acknowledged."""
+    """Records that all participants have acknowledged these commits."""
 
     txns: list[bytes]
 
 
 class Reserve(msgspec.Struct, array_like=True, tag=46):
-    """The oracle hands out values up to `until`."""
+    """Allows the oracle to issue timestamps up to `until`."""
 
     until: int
 
@@ -96,14 +93,14 @@ ShardEntry = PrepareTxn | CommitTxn | EndTxn | AbortTxn | MoveMarks
 
 
 class ForgetDecisions(msgspec.Struct, array_like=True, tag=48):
-    """Decisions on ids dated at or below `until` are forgotten from here on; all of them are done."""
+    """Expires the decisions for ids dated up to `until`. All commits among them are acknowledged."""
 
     until: int
 
 
 class FenceKey(msgspec.Struct, array_like=True, tag=49):
-    """Nothing will be committed under this key, unless it is already. `date`: an oracle value drawn for it. It has no
-    effect if `since` is given and lies at or below the mark."""
+    """Prevents any commit under this key, unless one has happened. `date` is a fresh oracle timestamp. The entry has no
+    effect if `since` is set and is at or below the mark."""
 
     key: bytes
     date: int
@@ -113,12 +110,12 @@ class FenceKey(msgspec.Struct, array_like=True, tag=49):
 CoordinatorEntry = DecideTxn | DoneTxns | Reserve | ForgetDecisions | FenceKey
 
 
-# -- what a store keeps beside them
+# -- stored records
 
 
 class OutcomeRecord(msgspec.Struct, array_like=True):
-    """What a shard remembers of an id that ended, for a repeated question: `rows` of a one-shard commit, `error` of
-    what its statements did wrong; `seen_ts`, of one that changed nothing: the largest commit_ts here at that time."""
+    """A shard keeps this record of a finished transaction to answer duplicates. A one-shard commit has `rows`, and a
+    failed statement has `error`. If nothing was changed, `seen_ts` is the shard's largest commit_ts at that time."""
 
     commit: bool
     commit_ts: int
@@ -129,7 +126,7 @@ class OutcomeRecord(msgspec.Struct, array_like=True):
 
 
 class OutcomeHead(msgspec.Struct, array_like=True):
-    """The first fields of an OutcomeRecord. Decoding it skips the rows, which may be many."""
+    """Holds the first fields of an OutcomeRecord. Decoding it skips the rows, which may be many."""
 
     commit: bool
     commit_ts: int

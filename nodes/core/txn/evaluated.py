@@ -1,4 +1,4 @@
-"""What a shard leader looks at before it evaluates a transaction's statements, and in what the evaluation gave."""
+"""Computes the locks and checks the limits that a shard's leader needs before and after an evaluation."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from nodes.errors import ErrorInfo
 from nodes.sql import keys
 from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image, ShardRows
 
-QUICK_MS = 5.0  # a statement may hold up the node's loop for so long; a helper process runs what takes longer
+QUICK_MS = 5.0  # a statement may block the event loop this long; a helper process runs slower ones
 QUICK_FRAGMENTS = 100
 MAX_IMAGES = 10_000
-MAX_BYTES = 8 << 20  # of a transaction on one shard: of its entry in the log, and of all rows that it is given
-MAX_LOCKS = 4_096  # nodes of one table that a transaction holds on one shard
+MAX_BYTES = 8 << 20  # limits a transaction's log entry, and the rows that it returns, on each shard
+MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
 
 TOOK_TOO_LONG = ErrorInfo("too_large", "canceling statement due to statement timeout: it took too long", "57014")
 
 
 def planned_locks(fragments: Sequence[Fragment]) -> dict[Node, int]:
-    """What is locked before the evaluation."""
+    """Returns the locks to take before the evaluation."""
     need: dict[Node, int] = {}
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
-            continue  # it waits for nobody
+            continue  # SKIP LOCKED never waits for a lock
         for lock in fragment.locks:
             node = (lock.table, lock.key)
             mode = MODES[lock.mode]
@@ -36,8 +36,8 @@ def planned_locks(fragments: Sequence[Fragment]) -> dict[Node, int]:
 
 
 def stale_version(engine: Engine, active: Active) -> tuple[int, int] | None:
-    """None: planned with what this shard has; else a table and its version here (0: there is none), or the catalog and
-    its version. Compared after the locks are granted, so it cannot change under us."""
+    """Returns None if the plan is current, or else the stale table or catalog and its version here (0: missing). The
+    caller holds the planned locks, so the versions cannot change afterwards. Also sets `active.ddl`."""
     active.ddl = None
     for fragment in active.fragments:
         for table, version in fragment.tables:
@@ -51,14 +51,14 @@ def stale_version(engine: Engine, active: Active) -> tuple[int, int] | None:
 
 
 def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
-    """`s0` orders the DDL statements; on another shard one may end before an older one of another table."""
+    """Only `s0` orders all DDL. On other shards, a DDL statement may end before an older one on another table."""
     if fragment.catalog >= 0:
         return fragment.catalog != engine.catalog_version
     return fragment.ddl is not None and fragment.ddl.version <= engine.catalog_version
 
 
 def may_be_quick(fragments: Sequence[Fragment]) -> bool:
-    """Are they few, and touch rows by their full keys alone? Then they are tried on the node's loop first."""
+    """Returns whether to try the event loop first, because there are few fragments and all use full keys."""
     return len(fragments) <= QUICK_FRAGMENTS and all(fragment.point and fragment.ddl is None for fragment in fragments)
 
 
@@ -66,20 +66,20 @@ def over_bound(images: Sequence[Image], replies: Sequence[ShardRows]) -> ErrorIn
     if len(images) > MAX_IMAGES:
         words = f"the transaction changes {len(images)} rows on one shard; at most {MAX_IMAGES} are allowed: split it"
         return ErrorInfo("too_large", words, "54000")
-    size = sum(map(bytes_of, replies)) if len(replies) > 1 else 0  # each statement has its own bound
+    size = sum(map(bytes_of, replies)) if len(replies) > 1 else 0  # a single statement has its own limit
     return over_reply(size)
 
 
 def over_reply(size: int) -> ErrorInfo | None:
-    """`size`: of what all statements together give."""
+    """Returns an error if the results of all statements together, of `size` bytes, are too large."""
     if size <= MAX_BYTES:
         return None
-    words = f"the statements give over {MAX_BYTES} bytes of rows on one shard: ask for less at once"
+    words = f"the statements return over {MAX_BYTES} bytes of rows on one shard: ask for less at once"
     return ErrorInfo("too_large", words, "54000")
 
 
 def bytes_of(reply: ShardRows) -> int:
-    """About what it takes in a message."""
+    """Estimates the size of the rows in a message."""
     return sum([_size(value) for row in reply.rows for value in row])
 
 
@@ -90,7 +90,7 @@ def _size(value: object) -> int:
 
 
 def over_length(entry: bytes) -> ErrorInfo | None:
-    """What is in a log has to be written by the engine of every replica, and sent to each."""
+    """Returns an error if the entry is too large, because every replica has to receive and write it."""
     if len(entry) <= MAX_BYTES:
         return None
     words = f"the transaction writes and reads {len(entry)} bytes on one shard; at most {MAX_BYTES} are allowed"
@@ -98,11 +98,11 @@ def over_length(entry: bytes) -> ErrorInfo | None:
 
 
 def image_locks(engine: Engine, held: Mapping[Node, int], images: Sequence[Image]) -> LockNeed:
-    """X on old and new key of every image, IX above; without what is held already."""
+    """Returns the missing locks among X on each image's old and new key, and IX on the nodes above them."""
     need: dict[Node, int] = {}
     for image in images:
         table = engine.table(image.table)
-        assert table is not None, "an image of a table that this shard does not hold"
+        assert table is not None, "an image names a table that this shard does not have"
         path_of = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))
         new_key = None if image.row is None else [image.row[i] for i in table.primary_key]
         need[image.table, b""] = IX
@@ -116,8 +116,8 @@ def image_locks(engine: Engine, held: Mapping[Node, int], images: Sequence[Image
 
 
 def bounded(held: Mapping[Node, int], need: Mapping[Node, int]) -> LockNeed:
-    """What `need` adds to what is held. Of a table of which a transaction would hold over MAX_LOCKS nodes it locks the
-    topmost prefixes that it needs something of; if those are too many, too, the table."""
+    """Returns the locks that `need` adds to `held`. If a table would have more than MAX_LOCKS, escalates to the topmost
+    prefixes, and to the whole table if these are still too many."""
     if len(held) + len(need) <= MAX_LOCKS:
         return _added(held, need)
     larger: dict[Node, int] = {}
@@ -131,7 +131,7 @@ def _added(held: Mapping[Node, int], need: Mapping[Node, int]) -> LockNeed:
 
 
 def _escalated(held: Mapping[Node, int], need: dict[Node, int], table: int) -> dict[Node, int]:
-    """What is needed of one table."""
+    """Returns the locks needed in one table, escalated if they are too many."""
     count = sum(node[0] == table for node in held)
     if count + sum(node not in held for node in need) <= MAX_LOCKS:
         return need
@@ -145,7 +145,7 @@ def _escalated(held: Mapping[Node, int], need: dict[Node, int], table: int) -> d
 
 
 def prepare_entry(active: Active, locks: list[tuple[int, bytes, int]]) -> PrepareTxn:
-    """What the shard has to remember of it, whoever leads."""
+    """Returns the entry from which any leader of the shard can commit the transaction."""
     return PrepareTxn(
         active.txn, active.age, active.gateway, active.images, locks, active.rows, active.floor, active.ddl
     )

@@ -1,11 +1,10 @@
-"""A shard leader evaluates what a transaction asks, once its planned locks are held.
+"""A shard's leader evaluates a transaction's statements once it holds their planned locks.
 
-What touches rows by key is tried on the node's event loop, for a few milliseconds at most; a helper process evaluates
-everything else. That can take long, and heartbeats and other transactions go on meanwhile.
+Statements that use full keys are tried on the event loop, for a few milliseconds at most. A helper process evaluates
+all others, so heartbeats and other transactions continue meanwhile.
 
-*Invariants*: nobody changes what a statement looks at while it is evaluated, for its planned locks on all of it are
-held. (Rows that SKIP LOCKED finds are the exception, and `row_locks.py` takes care of them.) Whatever ends the
-transaction stops the helper, too (`Active.move`), and its answer is never heard.
+*Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. (SKIP LOCKED is the exception;
+see row_locks.py.) Ending a transaction stops its helper and discards the answer (`Active.move`).
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ class Participant(Protocol):
 
 
 class Evaluating:
-    """The part of `participant`, and like it of one time of leadership."""
+    """Belongs to one participant, and so to one leadership."""
 
     def __init__(self, participant: Participant) -> None:
         self._participant = participant
@@ -54,8 +53,8 @@ class Evaluating:
         self._host = participant.host
 
     def evaluate(self, active: Active) -> None:
-        """It holds its planned locks. It goes on with the participant: finished, refused, or waiting for more locks."""
-        active.waits_no_more(self._host.now)
+        """Evaluates a transaction that holds its planned locks. It then finishes, fails, or waits for more locks."""
+        active.stop_waiting(self._host.now)
         stale = evaluated.stale_version(self._state.engine, active)
         if stale is not None:
             refusal = Refused(active.txn, self._host.group, STALE, table=stale[0], version=stale[1])
@@ -82,7 +81,7 @@ class Evaluating:
         active.stop = self._host.work(work, ids.owner_of(active.txn), left_ms, answered)
 
     def _try(self, active: Active, fragments: Sequence[Fragment]) -> Evaluation | None:
-        """None: a helper is to do it, and finds all that was applied in the store."""
+        """Tries the event loop. If a helper is needed, flushes the store for it and returns None."""
         try:
             if evaluated.may_be_quick(fragments):
                 with suppress(TakesLong):
@@ -103,6 +102,6 @@ class Evaluating:
         held = participant.locks.held_by(active.txn)
         need = rows_need + evaluated.image_locks(self._state.engine, held, active.images)
         if need and not participant.locks.request(active.txn, active.age, need):
-            participant.wait(active)  # when granted, it is evaluated again: what it waited for may have changed it
+            participant.wait(active)  # it is evaluated again later, because the holder may change the rows
             return
         participant.finish(active)

@@ -1,12 +1,11 @@
-"""When a shard forgets: its leader moves the marks through the log, every replica then removes what lies below them.
+"""A shard's leader moves the marks through the log, and every replica then deletes the data below them.
 
-`late` trails the oracle by the greatest age of a transaction, `home` by the time that outcomes are kept, `horizon` by
-the time that history is kept. The first two never pass an id that is in flight here. docs/architecture/4-engine.md
-forgetting.
+`late` trails the oracle by the maximum age of a transaction, `home` by the retention of outcomes, and `horizon` by the
+retention of history. The first two never pass an id that is in flight here. See docs/architecture/4-engine.md.
 
-*Invariants*: a record goes only below a mark, and below `late` an unknown id is refused: so every copy of a message
-meets its record or a refusal. How long something was kept is counted in elapsed time (elapsed.py), whatever clocks do.
-*Left out*: the decisions of coordinator groups, which forget by themselves.
+*Invariants*: records are deleted only below a mark, and unknown ids below `late` are refused. So every duplicate of a
+message meets a record or a refusal. Retention is measured in elapsed ticks (elapsed.py), so clock jumps do not matter.
+*Left out*: coordinator groups, which expire their own decisions (coordinator.py).
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from nodes.core.txn.shard_state import ShardState
 
 
 class Forgetting:
-    """Of one replica. `participant` is set while it leads."""
+    """Each replica has one instance. `participant` is set while the replica leads."""
 
     def __init__(self, state: ShardState, host: Host) -> None:
         self.participant: Participant | None = None
@@ -39,11 +38,11 @@ class Forgetting:
         self._due = self._host.now + self._every_ticks()
         self._elapsed.note(self._state.largest_ts)
         participant = self.participant
-        if participant is not None and self._has_something():
+        if participant is not None and self._has_unexpired_data():
             self._host.timestamp(lambda ts: self._propose(participant, ts))
 
-    def _has_something(self) -> bool:
-        """Is anything remembered that the marks have not passed? Else an idle shard would write for ever."""
+    def _has_unexpired_data(self) -> bool:
+        """Returns whether any data is still above the marks. Without this check an idle shard would keep writing."""
         marks = self._state.marks
         newest = self._state.engine.newest_outcome()
         return marks.largest_ts > marks.horizon or (newest != b"" and ids.time_of(newest) > marks.home)

@@ -1,4 +1,4 @@
-"""What gateways, shards and homes say to each other about transactions.
+"""Defines the transaction messages between gateways, shards and homes (docs/architecture/6-two-phase-commit.md).
 
     gateway            shard leaders             home (coordinator group)
       │ Execute(PREPARE) ─> locks, evaluate
@@ -12,13 +12,13 @@
       │ Execute(COMMIT) ─> locks, evaluate, oracle, CommitTxn in its log   (one shard, its own home)
       │ <──────── Finished
       │
-      │ Execute(CONFIRM) > a read index, locks held, then they go          (interactive, and wrote nowhere)
+      │ Execute(CONFIRM) > read index, then release the locks              (interactive, wrote nothing)
       │ <──────── Finished
 
-`Refused` answers an Execute that came to nothing here. In doubt: `InDoubt` to the gateway, then to the home, which
-answers `Outcome`. All messages may be lost, repeated, reordered and late; ids make them idempotent.
-Tags: 1-39 messages, 40-59 log entries (nodes/core/txn/entries.py), 60-69 founding (nodes/core/founding.py),
-100 and up the replicated logs.
+`Refused` answers an Execute that had no effect. A shard in doubt sends `InDoubt` to the gateway and then to the home,
+which answers with `Outcome`. Messages may be lost, duplicated, reordered or delayed; ids make them idempotent.
+
+Messages use the tags 1-39, log entries 40-59 (entries.py), the founding 60-69, and the replicated logs 100 and up.
 """
 
 from __future__ import annotations
@@ -32,19 +32,20 @@ from nodes.core.oracle import TimestampReply, TimestampRequest
 from nodes.errors import ErrorInfo
 from nodes.sql.schema import Fragment, ShardRows
 
-# How an Execute ends at the shard. HOLD: it does not yet, locks and images stay in the leader's memory. CONFIRM: what
-# is held there wrote nothing, here or elsewhere, and ends without an entry.
+# `Execute.finish` takes these values. HOLD keeps the locks and images in the leader's memory for the next step. CONFIRM
+# ends, without an entry, a transaction that wrote on no shard.
 COMMIT, PREPARE, HOLD, CONFIRM = 1, 2, 3, 4
 
-# Why a Refused was sent. Only NOT_LEADER leaves open whether another copy of the Execute runs elsewhere.
+# `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
 NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TOO_LATE, BEHIND = range(1, 10)
 
 
 class Execute(msgspec.Struct, array_like=True, tag=1):
-    """Run `fragments` in order and end as `finish` says. `timeout_ms`: what is left of the deadline.
+    """Asks a shard to run `fragments` in order, within `timeout_ms`, and then to proceed as `finish` says.
 
-    Of an interactive transaction it is step `number` at this shard, from 1, on what stood after the step `keep` (0: on
-    nothing). `term` is what the first `Held` named (0: none came yet). `saved`: steps that may be gone back to."""
+    In an interactive transaction, this is step `number` at the shard, counted from 1. It builds on the images of step
+    `keep` (0: none). `term` repeats the first `Held` (0: none yet), and `saved` lists the steps of savepoints.
+    """
 
     txn: bytes
     age: bytes
@@ -59,7 +60,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
 
 
 class Voted(msgspec.Struct, array_like=True, tag=2):
-    """The vote yes: PrepareTxn is applied. `rows` per fragment. `images`: did it write here?"""
+    """Votes yes after PrepareTxn is applied. `rows` has one result for each fragment."""
 
     txn: bytes
     shard: str
@@ -68,8 +69,8 @@ class Voted(msgspec.Struct, array_like=True, tag=2):
 
 
 class Held(msgspec.Struct, array_like=True, tag=24):
-    """Step `number` of an interactive transaction is done: its rows, or `error`, or `version` >= 0 for a table of
-    another version than it was planned with: it then left nothing. `term` names this opening, by this leader."""
+    """Answers step `number` of an interactive transaction. The step changed nothing if `error` is set, or if `version`
+    >= 0 reports a stale plan. `term` identifies this opening of the transaction by this leader."""
 
     txn: bytes
     shard: str
@@ -81,8 +82,8 @@ class Held(msgspec.Struct, array_like=True, tag=24):
 
 
 class Finished(msgspec.Struct, array_like=True, tag=3):
-    """A one-shard transaction is committed at `commit_ts` (0: it wrote nothing; `seen_ts` is then its token). Or an
-    interactive one, that wrote nothing, held its locks here when this shard was asked to confirm that."""
+    """Reports a one-shard commit, or confirms that a read-only interactive transaction still held its locks here. If
+    nothing was written, `commit_ts` is 0 and `seen_ts` serves as the session token."""
 
     txn: bytes
     shard: str
@@ -92,11 +93,11 @@ class Finished(msgspec.Struct, array_like=True, tag=3):
 
 
 class Refused(msgspec.Struct, array_like=True, tag=4):
-    """The Execute came to nothing at this shard; for all causes but NOT_LEADER it never will at its own home.
+    """Reports that an Execute had no effect. From the transaction's home this is final, except for NOT_LEADER.
 
-    `leader` is a hint (0: none). `version` is the shard's catalog version for STALE, of `table`. `winner` is the id it
-    lost to, at `table` and `key`, a node of the lock tree (nodes/sql/keys.py); `waited_ms`: how long it had waited for
-    locks itself. `seen_ts`, for TOO_LATE, is a value of the oracle: a new id is to be dated by that, or later.
+    `leader` is a hint (0: unknown). For STALE, `version` is the shard's version of `table`. After a conflict, `winner`
+    is the other transaction, (`table`, `key`) is the lock (nodes/sql/keys.py), and `waited_ms` is the time spent
+    waiting for locks. For TOO_LATE, a new id must be dated at or after the oracle timestamp `seen_ts`.
     """
 
     txn: bytes
@@ -113,7 +114,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
 
     @property
     def reason(self) -> str:
-        """In words, for its fate."""
+        """Returns the reason that is recorded with the transaction's fate."""
         if self.error is not None:
             return self.error.message
         if not self.winner:
@@ -122,8 +123,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
 
 
 class KeyBinding(msgspec.Struct, array_like=True, frozen=True):
-    """What a request with a client key asks its home to bind, if it commits: the key, a digest of the request, and what
-    a repeat is answered (b"": too large to be kept)."""
+    """A commit binds this to its client key: the request's digest, and the result for repeats (b"": too large)."""
 
     key: bytes
     digest: bytes
@@ -131,8 +131,8 @@ class KeyBinding(msgspec.Struct, array_like=True, frozen=True):
 
 
 class KeyRecord(msgspec.Struct, array_like=True, frozen=True):
-    """What a home knows of a client key: the id that was committed under it, at `commit_ts`; `txn` b"": it is fenced,
-    and nothing will be. It is kept until the home's mark passes `date`."""
+    """Names the transaction that committed under a client key. An empty `txn` means that the key is fenced. The home
+    keeps the record until its mark passes `date`."""
 
     txn: bytes
     commit_ts: int
@@ -142,7 +142,7 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Decide(msgspec.Struct, array_like=True, tag=5):
-    """Gateway to home: all votes are in, commit."""
+    """The gateway has all votes and asks the home to commit."""
 
     txn: bytes
     gateway: int
@@ -151,8 +151,8 @@ class Decide(msgspec.Struct, array_like=True, tag=5):
 
 
 class Decided(msgspec.Struct, array_like=True, tag=6):
-    """Home to gateway: the decision that stands. `expired`: if there was one, it is forgotten, and none will come.
-    `bound`: it is an abort, because the key belongs to this already."""
+    """The home reports its decision to the gateway. `expired` means that any decision is forgotten and no new one will
+    be made. `bound` is set if the transaction aborted because its key already has this record."""
 
     txn: bytes
     commit: bool
@@ -163,7 +163,7 @@ class Decided(msgspec.Struct, array_like=True, tag=6):
 
 
 class Outcome(msgspec.Struct, array_like=True, tag=7):
-    """To a participant, from the home; an abort also from the gateway, if that never proposed commit."""
+    """Carries the home's decision to a participant. A gateway that never proposed a commit may also send an abort."""
 
     txn: bytes
     commit: bool
@@ -172,14 +172,14 @@ class Outcome(msgspec.Struct, array_like=True, tag=7):
 
 
 class Acknowledge(msgspec.Struct, array_like=True, tag=8):
-    """Participant to home, at a tick: these commits are applied here."""
+    """A participant reports to the home, once per tick, the commits that it has applied."""
 
     txns: list[bytes]
     shard: str
 
 
 class InDoubt(msgspec.Struct, array_like=True, tag=9):
-    """A prepared participant asks what became of it: its gateway first, then the home."""
+    """A prepared participant asks for the outcome, first at the gateway and then at the home."""
 
     txn: bytes
     shard: str
@@ -187,7 +187,7 @@ class InDoubt(msgspec.Struct, array_like=True, tag=9):
 
 
 class Deciding(msgspec.Struct, array_like=True, tag=10):
-    """The gateway to one in doubt: wait (`known`), or: ask the home (not `known`)."""
+    """The gateway answers InDoubt. The participant waits if the transaction is `known`, and otherwise asks the home."""
 
     txn: bytes
     shard: str
@@ -195,25 +195,25 @@ class Deciding(msgspec.Struct, array_like=True, tag=10):
 
 
 class Wound(msgspec.Struct, array_like=True, tag=11):
-    """Shard to the gateway of a prepared transaction: an older one waits for it, at this node of the lock tree."""
+    """A shard reports to the gateway of a prepared transaction that an older one waits for this lock."""
 
     txn: bytes
     shard: str
     winner: bytes
     table: int = 0
     key: bytes = b""
-    age: bytes = b""  # of the winner, as the shard compares it
+    age: bytes = b""  # the winner's age, as the shard compares it
 
 
 class Dated(msgspec.Struct, array_like=True, tag=27):
-    """Gateway to a shard at which a one-shot request has not ended yet: its age from now on (ages.py)."""
+    """The gateway sends the new age of a one-shot request to a shard that is still running it (ages.py)."""
 
     txn: bytes
     age: bytes
 
 
 class AskFate(msgspec.Struct, array_like=True, tag=12):
-    """Any gateway to the home of an id; `fence`: decide abort if nothing is decided."""
+    """A gateway asks the home for a transaction's fate. With `fence`, the home aborts it if it is undecided."""
 
     number: int
     txn: bytes
@@ -222,8 +222,8 @@ class AskFate(msgspec.Struct, array_like=True, tag=12):
 
 
 class FateKnown(msgspec.Struct, array_like=True, tag=13):
-    """`state` as in nodes.requests; `leader` with state "": the asked node does not lead the home. `known_since`: ids
-    dated at or below it are forgotten there."""
+    """Answers AskFate with a `state` from nodes.requests, or with "" and a `leader` hint if the node does not lead the
+    home. The home has forgotten the ids dated up to `known_since`."""
 
     number: int
     txn: bytes
@@ -235,9 +235,8 @@ class FateKnown(msgspec.Struct, array_like=True, tag=13):
 
 
 class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
-    """Read fragments at `ts`. `number` names the question at its gateway. `slot` 0: the leader is asked. Else `ts` is
-    closed as of that slot, and any replica that has applied it answers; one that has not refuses (BEHIND). `user` asks
-    for it."""
+    """Reads fragments at `ts` for `user`. `number` identifies the read at its gateway. If `slot` is 0, only the leader
+    answers. Otherwise `ts` is closed as of `slot`, and any replica answers, with BEHIND if it has not applied it."""
 
     number: int
     gateway: int
@@ -249,14 +248,14 @@ class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
 
 
 class GiveUp(msgspec.Struct, array_like=True, tag=28):
-    """Gateway to a replica: nobody waits for this SnapshotRead any more."""
+    """The gateway cancels a SnapshotRead."""
 
     number: int
     gateway: int
 
 
 class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
-    """`rows`: an encoded list[ShardRows], one for each fragment."""
+    """`rows` is an encoded list[ShardRows] with one result for each fragment."""
 
     number: int
     shard: str
@@ -264,7 +263,7 @@ class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
 
 
 class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
-    """`cause` as in Refused."""
+    """`cause` has the same meaning as in Refused."""
 
     number: int
     shard: str
@@ -275,7 +274,7 @@ class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
 
 
 class AskCatalog(msgspec.Struct, array_like=True, tag=19):
-    """Which catalog version does s0 have now? (A read index on s0.)"""
+    """Asks `s0` for its current catalog version, confirmed by a read index."""
 
     number: int
     gateway: int
@@ -287,7 +286,7 @@ class CatalogIs(msgspec.Struct, array_like=True, tag=20):
 
 
 class NotHome(msgspec.Struct, array_like=True, tag=21):
-    """The asked node does not lead `group`. `txn` b"": said of any other message than a Decide, as a hint."""
+    """Reports that this node does not lead `group`. `txn` is set only in the answer to a Decide."""
 
     txn: bytes
     group: str
@@ -295,8 +294,8 @@ class NotHome(msgspec.Struct, array_like=True, tag=21):
 
 
 class AskKey(msgspec.Struct, array_like=True, tag=22):
-    """Any gateway to the home of a client key; `fence`: bind it to nothing if it is free. `since`: a timestamp from
-    before its first sending; if the home cannot know of all since then, nothing is bound. 0: not told."""
+    """A gateway asks a client key's home for its record. With `fence`, the home fences the key if it is free. `since`
+    is a timestamp from before the key's first use, or 0. If records of that time have expired, nothing is fenced."""
 
     number: int
     key: bytes
@@ -306,8 +305,8 @@ class AskKey(msgspec.Struct, array_like=True, tag=22):
 
 
 class KeyKnown(msgspec.Struct, array_like=True, tag=23):
-    """`record` None: there is none. That, and that a fenced key was never committed, holds for a key first sent after
-    `known_since`. Not `leads`: the asked node does not lead the home; `leader` is a hint."""
+    """Answers AskKey. A missing or fenced `record` proves that nothing committed only if the key was first used after
+    `known_since`. If `leads` is false, the node does not lead the home, and `leader` is a hint."""
 
     number: int
     record: KeyRecord | None
@@ -317,14 +316,14 @@ class KeyKnown(msgspec.Struct, array_like=True, tag=23):
 
 
 class AskClosed(msgspec.Struct, array_like=True, tag=25):
-    """Any gateway to the leader of a shard: what is closed at or below `ts`, a value that the oracle gave?"""
+    """A gateway asks a shard's leader for a closed timestamp at or below the oracle timestamp `ts`."""
 
     gateway: int
     ts: int
 
 
 class ClosedIs(msgspec.Struct, array_like=True, tag=26):
-    """Who has applied the shard's log up to `slot` has all that ever commits there at or below `ts`. True for ever."""
+    """States that the log up to `slot` contains all commits of the shard at or below `ts`. This stays true forever."""
 
     shard: str
     ts: int

@@ -1,16 +1,14 @@
-"""A shard leader executes transactions: locks, evaluation, vote or one-shard commit.
+"""A shard's leader executes transactions: it locks, evaluates, and then votes or commits on its own.
 
-Locks are taken twice: before the evaluation from the plan, after it from the images; what is not free at once is
-waited for and everything evaluated again. Then a one-shot request of one shard asks the oracle and appends its
-CommitTxn, a participant of several shards appends its PrepareTxn. What no entry will confirm waits for a read index.
+It takes locks twice: from the plan before the evaluation, and from the row images after it. If it has to wait for a
+lock, it evaluates again. A one-shard request then asks the oracle and appends CommitTxn, while a participant in a
+two-phase commit appends PrepareTxn. An answer that needs no entry waits for a read index.
 
-*Invariants*: nothing rests on an entry that is proposed but not applied. Locks of a transaction in flight stand until
-the entry that contains its end is applied. Who is APPENDED is ended by nothing but its entry. An abort at its own home
-(finish COMMIT) is answered only when an AbortTxn is applied: the gateway may mint a new id after it. A step of an
-interactive transaction is taken only by the leader that took the ones before it; what it holds is in memory alone, so
-until it is prepared this shard may end it.
-
-See docs/architecture/5-shard-transactions.md.
+*Invariants*: nothing relies on an entry that is proposed but not applied. A transaction in flight keeps its locks until
+its final entry is applied. Once its entry is proposed, only applying that entry can end a transaction. A home shard
+(finish COMMIT) reports an abort only after AbortTxn is applied, because the gateway may then retry with a new id. Only
+the leader that ran an interactive transaction's earlier steps accepts the next one. That state is only in memory, so
+the shard may abort the transaction until it is prepared. See docs/architecture/5-shard-transactions.md.
 """
 
 from __future__ import annotations
@@ -61,11 +59,11 @@ from nodes.errors import ErrorInfo
 MAX_ACTIVE = 4_096
 MAX_REMEMBERED = 10_000
 WOUND_AGAIN_TICKS = 4
-ENDABLE = (LOCKING, EVALUATING, ASKING, HOLDING)  # by a wound or the deadline, whoever is older waiting
+ENDABLE = (LOCKING, EVALUATING, ASKING, HOLDING)  # a wound or the deadline can abort a transaction in these states
 
 
 class Participant:
-    """The leader's part; a new object for each time of leadership."""
+    """Each leadership has its own instance."""
 
     def __init__(self, state: ShardState, host: Host) -> None:
         self.state = state
@@ -76,8 +74,8 @@ class Participant:
         self.seen = state.largest_ts
         self._granted: deque[bytes] = deque()
         self._running = False
-        # Of those that ended here without an entry. A cache: who is forgotten and comes again late is prepared, asks,
-        # and is told abort by the home.
+        # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
+        # prepares, asks the home, and is aborted.
         self._answers: dict[bytes, Refused | Finished] = {}
         self.interactive = Interactive(self)
         self.row_locking = RowLocking(state, self.locks)
@@ -95,9 +93,9 @@ class Participant:
             self.open(message)
 
     def open(self, message: Execute) -> None:
-        """Nothing is known of it here."""
+        """Starts a transaction that this shard has not seen before."""
         if self.state.is_late(message.txn):
-            seen_ts = max(self.seen, self.state.marks.late + 1)  # the oracle has given at least that much
+            seen_ts = max(self.seen, self.state.marks.late + 1)  # the oracle has reached at least this value
             self.send(message.gateway, Refused(message.txn, self.host.group, TOO_LATE, seen_ts=seen_ts))
             return
         self.host.note(steps.ARRIVED, message.txn, message.gateway)
@@ -107,7 +105,7 @@ class Participant:
             return
         term = self.interactive.next_term() if message.number else 0
         active = self.active[message.txn] = Active(message, self.host.now, term)
-        if is_busy:  # another copy of it may come later: at its own home only an entry makes the refusal true
+        if is_busy:  # a duplicate may arrive later, so at the home only an entry makes the refusal final
             self._log_abort(active, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
             return
         self.begin(active)
@@ -129,7 +127,7 @@ class Participant:
             self.acquire(active, evaluated.bounded(self.locks.held_by(active.txn), planned))
 
     def answer_from_record(self, message: Execute) -> bool:
-        """Is there a record of this id already? Then it is answered from that."""
+        """Answers from an existing record of this id, and returns whether there was one."""
         txn = message.txn
         prepared = self.state.prepared.get(txn)
         if prepared is not None:
@@ -169,11 +167,11 @@ class Participant:
 
     @property
     def is_awaited(self) -> bool:
-        """Does anybody wait for another one to end here?"""
+        """Returns whether any transaction waits here for another one to end."""
         return self.locks.is_any_waiting or self.row_locking.is_any_waiting
 
     def run(self) -> None:
-        """Evaluate who was granted, one after the other (each may end others and so grant more)."""
+        """Evaluates the transactions that got their locks. Each may end others and so unblock more."""
         if self._running:
             return
         self._running = True
@@ -186,7 +184,7 @@ class Participant:
             self._running = False
 
     def _lock_ready(self) -> bool:
-        """Who has waited for those that were prepared goes on; is somebody granted by that?"""
+        """Resumes transactions that waited for prepared ones. Returns whether any has got its locks."""
         for active in self.row_locking.ready(self.host.now):
             self._lock(active)
         return bool(self._granted)
@@ -196,7 +194,7 @@ class Participant:
         self._granted.extend(self.locks.release(txn))
 
     def _wound_for(self, txn: bytes) -> None:
-        """An older one waits: who is younger and in its way is ended, or its gateway is asked to."""
+        """Aborts the younger transactions that block `txn`. For a prepared one, asks its gateway to do so."""
         for victim, node in self.locks.wounds_of(txn).items():
             active = self.active.get(victim)
             if active is not None and active.state in ENDABLE:
@@ -209,10 +207,10 @@ class Participant:
         active.age = age
         self._granted.extend(self.locks.grow_older(active.txn, age))
         if self.locks.is_waiting(active.txn):
-            self._wound_for(active.txn)  # some in its way may count as younger now
+            self._wound_for(active.txn)  # some of its blockers may be younger now
         self.run()
 
-    # -- the end of the execution
+    # -- ending the execution
 
     def finish(self, active: Active) -> None:
         active.floor = self.seen
@@ -224,8 +222,8 @@ class Participant:
             active.move(ASKING)
             self.host.timestamp(lambda ts: self._on_timestamp(active, ts))
         elif any(fragment.writes for fragment in active.fragments):
-            # It changed nothing now, but another copy of it may come when it would: only a record keeps that out.
-            self._append(active, encode(CommitTxn(active.txn, [], [], active.rows, 0)))
+            # Nothing changed, but a late duplicate might find rows to change. Only a record prevents that.
+            self._append(active, encode(CommitTxn(active.txn, images=[], locks=[], rows=active.rows, commit_ts=0)))
         else:
             self._confirm(active, Finished(active.txn, self.host.group, 0, active.rows, self.state.largest_ts))
 
@@ -234,7 +232,7 @@ class Participant:
 
     def _on_timestamp(self, active: Active, ts: int) -> None:
         if self.active.get(active.txn) is not active or active.state != ASKING:
-            return  # ended while the oracle was asked: the value is thrown away
+            return  # the transaction ended while it waited for the oracle
         self.seen = max(self.seen, ts)
         self._append(active, encode(CommitTxn(active.txn, active.images, self._held_by(active), active.rows, ts)))
 
@@ -243,15 +241,15 @@ class Participant:
             self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
             return
         active.move(APPENDED)
-        self.ends.propose(data)  # not accepted: this leadership is over, `unlead` comes and tells the gateways
+        self.ends.propose(data)  # if this fails, the leadership is over and `unlead` informs the gateways
 
     def _confirm(self, active: Active, answer: Finished | Refused) -> None:
-        """Locks held, a read index of the same term: only then is the answer true."""
+        """Sends the answer after a read index has confirmed this leadership, and holds the locks until then."""
         active.move(CONFIRMING)
 
         def then(confirmed: bool) -> None:
             if confirmed and self.active.get(active.txn) is active:
-                final = active.refusal or answer  # a fence that was applied meanwhile
+                final = active.refusal or answer  # a fence may have been applied meanwhile
                 if isinstance(final, Refused):
                     self.remember(final)
                 self.leave(active, final)
@@ -274,11 +272,11 @@ class Participant:
         self.ends.propose(encode(AbortTxn(active.txn, refusal.reason, error)))
 
     def _end(self, active: Active, cause: int, lost_to: tuple[bytes, Node] | None) -> None:
-        """Ended by a wound or its deadline, not in flight: its locks go at once. `lost_to`: whom, and where."""
-        active.waits_no_more(self.host.now)
+        """Aborts after a wound or timeout, and releases the locks at once. `lost_to` names the winner and the lock."""
+        active.stop_waiting(self.host.now)
         waited_ms = active.waited * TICK_MS
         winner, (table, key) = lost_to or (b"", (0, b""))
-        refusal = Refused(active.txn, self.host.group, cause, 0, None, 0, winner, table, waited_ms, key=key)
+        refusal = Refused(active.txn, self.host.group, cause, winner=winner, table=table, key=key, waited_ms=waited_ms)
         if cause == TIMED_OUT and active.state == EVALUATING:
             refusal = Refused(active.txn, self.host.group, FAILED, error=evaluated.TOOK_TOO_LONG)
         if active.finish == COMMIT:
@@ -288,7 +286,7 @@ class Participant:
             self.drop(active, refusal)
 
     def drop(self, active: Active, refusal: Refused) -> None:
-        """Of several participants, and not appended: ended by this one alone."""
+        """Aborts without an entry. The transaction must have its home elsewhere, and have appended nothing here."""
         self.remember(refusal)
         self.leave(active, refusal)
 
@@ -296,7 +294,7 @@ class Participant:
         active.move(GONE)
         del self.active[active.txn]
         self.release(active.txn)
-        self.ends.look()
+        self.ends.propose_if_idle()
         self.send(active.gateway, answer)
 
     def remember(self, answer: Refused | Finished) -> None:
@@ -312,10 +310,10 @@ class Participant:
     def send(self, node: int, message: object) -> None:
         self.host.send(node, GATEWAY, message)
 
-    # -- what was applied
+    # -- applied entries
 
     def on_prepared(self, entry: PrepareTxn) -> bool | None:
-        """Its PrepareTxn is applied. Returns an outcome that it was told meanwhile, to be carried out now."""
+        """Votes after PrepareTxn is applied. Returns an outcome that arrived earlier, for the caller to carry out."""
         active = self.active.get(entry.txn)
         if active is None:
             return None
@@ -325,7 +323,7 @@ class Participant:
         active.move(GONE)
         del self.active[entry.txn]
         self.send(active.gateway, self._vote(entry))
-        return active.told
+        return active.early_outcome
 
     def on_committed(self, entry: CommitTxn) -> None:
         active = self.active.get(entry.txn)
@@ -340,12 +338,12 @@ class Participant:
     def on_aborted(self, entry: AbortTxn) -> None:
         active = self.active.get(entry.txn)
         if active is None or active.state == APPENDED:
-            return  # its own entry follows and is answered from the record
+            return  # an appended transaction is answered when its own entry is applied
         if active.state != ENDING:
             active.refusal = self._ended(entry.txn)
             if active.state == CONFIRMING:
                 return
-        assert active.refusal is not None, "an ending transaction knows its refusal"
+        assert active.refusal is not None, "an ending transaction must have a refusal"
         self.leave(active, active.refusal)
 
     def _ended(self, txn: bytes) -> Refused:
@@ -355,19 +353,19 @@ class Participant:
         reason = outcome.reason if outcome is not None else "aborted"
         return Refused(txn, self.host.group, ENDED, error=ErrorInfo("aborted", reason, "40000"))
 
-    def on_abort_told(self, txn: bytes) -> None:
-        """The gateway gave up, and this participant has not appended: ended alone, the id remembered."""
+    def on_gateway_abort(self, txn: bytes) -> None:
+        """Handles the gateway's abort of a transaction that is not prepared here, and remembers its id."""
         active = self.active.get(txn)
         refusal = Refused(txn, self.host.group, ENDED, error=ErrorInfo("aborted", "aborted by its gateway", "40000"))
-        if not isinstance(self._answers.get(txn), Refused):  # else it had ended here before, and that reason stands
+        if not isinstance(self._answers.get(txn), Refused):  # an earlier refusal keeps its reason
             self.remember(refusal)
         if active is not None and active.state in (LOCKING, EVALUATING, HOLDING):
             self.leave(active, refusal)
         elif active is not None and (active.state == APPENDED or active.finish == HOLD):
-            active.told = False
+            active.early_outcome = False
 
     def floors_in_flight(self) -> list[int]:
-        """Of each that is in flight here: it commits above its own, or not at all."""
+        """Returns the floor of each transaction in flight. A transaction can only commit above its floor."""
         here = [active.floor for active in self.active.values() if active.state in (ASKING, APPENDED)]
         return here + [prepared.floor for prepared in self.state.prepared.values()]
 
@@ -388,7 +386,7 @@ class Participant:
         self.run()
 
     def unlead(self) -> None:
-        """Everything in memory goes. The gateways ask the next leader under the same id."""
+        """Discards all running transactions. Their gateways ask the next leader under the same id."""
         for active in self.active.values():
             refusal = Refused(active.txn, self.host.group, NOT_LEADER, leader=self.host.leader)
             self.send(active.gateway, refusal)

@@ -1,15 +1,11 @@
-"""A replica reads its own store at a timestamp, and tells the gateway.
+"""A replica reads its own store at a timestamp, and sends the rows to the gateway.
 
-The leader reads when `snapshots.py` says that it may. Any replica reads at a timestamp that is *closed* as of a slot of
-its log, once it has applied that slot: the leader of then has said that all that ever commits at or below the timestamp
-is in the log up to there.
+The leader reads when snapshots.py allows it. Any replica may read at a timestamp that is *closed* as of a slot that it
+has applied, because the log up to that slot contains every commit at or below the timestamp. Reads by full keys run at
+once on the event loop, so they never queue behind a long read. A helper process runs all others.
 
-Rows that are named by their full keys are read at once, on the node's loop, so they never wait behind a long read. A
-helper process reads everything else.
-
-*Invariants*: a table is read by the definition that held at the timestamp; another one is refused, and so is what lies
-below the horizon (`SnapshotTooOld`), never answered with rows missing.
-
+*Invariants*: a read uses the table definition that was valid at its timestamp. A read with another definition, or below
+the horizon (`SnapshotTooOld`), is refused, and is never answered with rows missing.
 See docs/architecture/5-shard-transactions.md.
 """
 
@@ -30,15 +26,15 @@ from nodes.sql.patience import TakesLong
 
 
 class Reader:
-    """One for each replica, whether it leads or not."""
+    """Each replica has one instance, whether or not it leads."""
 
     def __init__(self, state: ShardState, host: Host) -> None:
         self.state = state
         self.host = host
-        self._working: dict[tuple[int, int], Callable[[], None]] = {}  # by gateway and number; each gives its read up
+        self._working: dict[tuple[int, int], Callable[[], None]] = {}  # maps (gateway, number) to a cancel function
 
     def read_closed(self, message: SnapshotRead) -> None:
-        """At a timestamp that is closed as of `message.slot`."""
+        """Reads at a timestamp that is closed as of `message.slot`."""
         if self.state.applied < message.slot:
             self.refuse(message, BEHIND)
         else:
@@ -84,7 +80,7 @@ class Reader:
         self._working[key] = self.host.work(work, message.user, message.timeout_ms, then)
 
     def give_up(self, gateway: int, number: int) -> None:
-        """Nobody waits for that read any more."""
+        """Cancels a read that nobody waits for."""
         if (stop := self._working.pop((gateway, number), None)) is not None:
             stop()
 
@@ -93,7 +89,7 @@ class Reader:
         if rows is not None:
             answer = SnapshotRows(message.number, self.host.group, rows)
         else:
-            assert error is not None, "there are rows or an error"
+            assert error is not None, "an answer needs rows or an error"
             answer = SnapshotRefused(message.number, self.host.group, FAILED, error=error.info)
         self.host.send(message.gateway, GATEWAY, answer)
 

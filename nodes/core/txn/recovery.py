@@ -1,12 +1,10 @@
-"""In doubt: what a prepared participant does when nobody tells it the outcome.
+"""A prepared participant that receives no outcome is in doubt, and asks for it.
 
-The first question goes to the gateway, which may say *deciding* until its deadline; who gets no answer, or hears that
-the gateway knows nothing, asks the home. The home first decides abort if nothing is decided; whichever decision came
-first is the answer. What a new leader finds prepared it asks about at once: the outcome may have been told to the one
-before it, and others wait for the locks (docs/decisions/005-in-doubt-asks-soon.md).
+It first asks the gateway, which may answer *deciding* until its deadline. If the gateway is silent or does not know the
+transaction, it asks the home, which decides to abort unless it already has a decision. A new leader asks at once,
+because the outcome may have gone to its predecessor and others wait for the locks (decision 005).
 
-*Invariants*: a prepared participant obeys the home alone, and for an abort also the gateway that minted the id.
-
+*Invariant*: a prepared participant accepts an outcome only from the home, or an abort from the gateway of the id.
 See docs/architecture/6-two-phase-commit.md.
 """
 
@@ -19,8 +17,8 @@ from nodes.core.txn.messages import Deciding, InDoubt
 from nodes.core.txn.shard_state import ShardState
 
 FIRST_QUESTION_TICKS = 10
-UNANSWERED_TICKS = 6  # then the question goes to the home, and to the home again
-NEXT_QUESTION_TICKS = 20  # to a gateway that is deciding
+UNANSWERED_TICKS = 6  # after this long without an answer the participant asks the home, repeatedly
+NEXT_QUESTION_TICKS = 20  # the pause before asking a deciding gateway again
 
 
 class _Doubt:
@@ -33,7 +31,7 @@ class _Doubt:
 
 
 class Doubts:
-    """The prepared transactions of a shard leader, and whom it asks when."""
+    """Schedules a leader's questions about its prepared transactions."""
 
     def __init__(self, state: ShardState, host: Host) -> None:
         self.host = host
@@ -61,7 +59,7 @@ class Doubts:
                 self._ask(txn, doubt)
 
     def waiting(self) -> dict[bytes, int]:
-        """Each one's time in doubt, in ticks."""
+        """Returns how many ticks each transaction has been in doubt."""
         return {txn: self.host.now - doubt.since for txn, doubt in self._doubts.items()}
 
     def oldest_ticks(self) -> int:

@@ -1,10 +1,9 @@
-"""A filter before a store of ids: which ones can be in it.
+"""Filters out lookups of ids that cannot be in a store.
 
-Nearly every id that is looked up is new, and newer than nearly all that the store holds. So the filter keeps the newest
-ids and, of all others, only how far they reach.
+Almost every id that is looked up is newer than almost all stored ones. So the filter keeps the newest ids, and only an
+upper bound for the rest.
 
-*Invariants*: an id that was in the store at construction or was added since is never denied. One that is not denied
-may be missing all the same (an apply that was rolled back, an id that was forgotten).
+*Invariant*: there are no false negatives. False positives occur, for example after a rollback or an expiry.
 """
 
 from __future__ import annotations
@@ -13,21 +12,21 @@ KEPT = 4_096
 
 
 class RememberedIds:
-    """`newest`: no id that the store holds is greater; b"" if it holds none."""
+    """`newest` is an upper bound for the ids in the store, or b"" if it has none."""
 
-    __slots__ = ("_kept", "_reach")
+    __slots__ = ("_kept", "_upper_bound")
 
     def __init__(self, newest: bytes) -> None:
-        self._reach = newest
+        self._upper_bound = newest
         self._kept: set[bytes] = set()
 
     def add(self, txn: bytes) -> None:
-        if txn > self._reach:
+        if txn > self._upper_bound:
             self._kept.add(txn)
             if len(self._kept) > KEPT:
-                self._reach = max(self._kept)
+                self._upper_bound = max(self._kept)
                 self._kept.clear()
 
     def __contains__(self, txn: bytes) -> bool:
-        """False: it is certainly not in the store."""
-        return txn <= self._reach or txn in self._kept
+        """Returns False only if the id is certainly not in the store."""
+        return txn <= self._upper_bound or txn in self._kept

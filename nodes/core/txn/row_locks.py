@@ -1,18 +1,17 @@
-"""Rows that a SELECT … FOR UPDATE or FOR SHARE locks at a shard's leader.
+"""Takes the row locks of SELECT … FOR UPDATE and FOR SHARE (docs/architecture/5-shard-transactions.md).
 
-What must be free at once (NOWAIT, SKIP LOCKED) is asked for by itself, before anything that may be waited for, so it
-stands in no line and wounds nobody. What SKIP LOCKED leaves out is looked at by nobody: it holds no lock but on the
-rows that it gives, and on the table that it is there.
+NOWAIT and SKIP LOCKED request their locks separately, before any lock that may block, so they never queue or wound.
+SKIP LOCKED locks only the rows that it returns, and holds an intention lock that keeps their table in place.
 
-A prepared transaction may be committed, and its client told, while its locks stand here still, and its rows are not yet
-to be seen. So first those that were prepared on arrival are waited for, as by a snapshot: what was answered before is
-then found. That wait has an end (FLIGHT_TICKS): a prepared one may be waiting for us at another shard.
+A prepared transaction may already be reported as committed while it still holds its locks here and its rows are not
+visible. So, like a snapshot read, these statements first wait for the transactions that were prepared on their arrival.
+The wait ends after FLIGHT_TICKS, because a prepared transaction may be waiting for this one on another shard.
 
-SKIP LOCKED holds no lock that keeps rows as they are while a helper looks for them. So whatever another transaction had
-locked for writing meanwhile is left out, as if it were locked still.
+No lock protects the rows while a helper searches them for SKIP LOCKED. So every row that another transaction had locked
+for writing during the search is skipped, as if it were still locked.
 
-*Invariants*: each row that is given is locked, and is as it was committed last, or as this transaction wrote it.
-*Left out*: rows that a plan locks by their full keys before they are looked for, as of any other statement.
+*Invariant*: each returned row is locked, and is the last committed version or this transaction's own.
+*Left out*: rows that the plan locks by their full keys, which work as in any other statement.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ from nodes.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvai
 from nodes.sql import keys
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, RowLocks, ShardRows
 
-NOT_AVAILABLE, HELP = "not_available", "try again when that one has ended, or without NOWAIT"
+NOT_AVAILABLE, HELP = "not_available", "try again when the other transaction has ended, or without NOWAIT"
 FLIGHT_TICKS = 10  # half a second
-SPARE_ROWS = 64  # looked at beyond a LIMIT, for those that are left out; four times as many when that is not enough
+SPARE_ROWS = 64  # extra rows read beyond a LIMIT to replace skipped ones; each retry reads four times as many
 
 
 Evaluate = Callable[[Sequence[Fragment], Callable[[Evaluation], None]], None]
@@ -41,7 +40,7 @@ Then = Callable[[Evaluation, LockNeed], None]
 
 
 class _Arrived(NamedTuple):
-    """Who waits until these have ended, or until a tick."""
+    """`active` waits for the `prepared` transactions to end, at most until the tick `until`."""
 
     active: Active
     prepared: dict[bytes, None]
@@ -49,18 +48,18 @@ class _Arrived(NamedTuple):
 
 
 class RowLocking:
-    """The part of a participant that takes them; `locks` is the table of its leadership."""
+    """Belongs to one participant, and shares its lock table."""
 
     def __init__(self, state: ShardState, locks: LockTable) -> None:
         self._state = state
         self._locks = locks
         self._arrived: dict[bytes, _Arrived] = {}
-        self._looking: dict[bytes, set[Node]] = {}  # who looks for rows to skip -> what was written since it began
+        self._looking: dict[bytes, set[Node]] = {}  # the nodes written since each SKIP LOCKED search began
 
-    # -- those that are being committed
+    # -- waiting for prepared transactions
 
     def arrive(self, active: Active, prepared: Container[bytes], now: int) -> bytes:
-        """One of those prepared that it has to wait for, b"": it need not. When it may go on, `ready` gives it."""
+        """Returns a prepared transaction that `active` must wait for, or b"". `ready` reports when the wait is over."""
         found: dict[bytes, None] = {}
         for fragment in active.fragments if active.locks_rows else ():
             if fragment.rows is not None and fragment.rows.wait != WAIT:
@@ -78,7 +77,7 @@ class RowLocking:
         return bool(self._arrived)
 
     def on_release(self, txn: bytes) -> None:
-        """It has ended here, in whatever way, and its locks are about to go."""
+        """Notes that `txn` has ended. It must be called before the locks of `txn` are released."""
         self._arrived.pop(txn, None)
         self._looking.pop(txn, None)
         if self._looking:
@@ -89,7 +88,7 @@ class RowLocking:
             arrived.prepared.pop(txn, None)
 
     def ready(self, now: int) -> list[Active]:
-        """Those that have waited enough, each once."""
+        """Removes and returns the transactions whose wait is over."""
         if not self._arrived:
             return []
         found = [each.active for each in self._arrived.values() if not each.prepared or each.until <= now]
@@ -97,10 +96,10 @@ class RowLocking:
             del self._arrived[active.txn]
         return found
 
-    # -- before and with the evaluation
+    # -- evaluating
 
     def take_planned(self, active: Active) -> ErrorInfo | None:
-        """What NOWAIT needs before anything is looked for; or what the client is told."""
+        """Takes the planned locks of NOWAIT statements. Returns the client's error if one is not free."""
         for fragment in active.fragments if active.locks_rows else ():
             if fragment.rows is not None and fragment.rows.wait == NOWAIT:
                 need = _planned(fragment)
@@ -109,8 +108,8 @@ class RowLocking:
         return None
 
     def evaluate(self, active: Active, evaluate: Evaluate, then: Then) -> None:
-        """`then` gets the evaluation, without rows that were left out, and the locks on rows that it may have to wait
-        for. `evaluate` runs fragments and may take a while."""
+        """Runs the fragments through `evaluate`, which may answer later. Passes the result to `then` without the
+        skipped rows, together with the row locks that the transaction may still have to wait for."""
         if active.locks_rows:
             skipping = {place: self._may_look(active, f) for place, f in enumerate(active.fragments) if _skips(f)}
             self._look(active, evaluate, then, skipping, SPARE_ROWS)
@@ -118,8 +117,8 @@ class RowLocking:
             evaluate(active.fragments, lambda found: then(found, []))
 
     def _look(self, active: Active, evaluate: Evaluate, then: Then, skipping: dict[int, bool], spare: int) -> None:
-        """With more and more rows, until enough of them are free."""
-        asked = [_asked(f, skipping.get(place), spare) for place, f in enumerate(active.fragments)]
+        """Evaluates with a growing LIMIT until enough rows are free."""
+        asked = [_with_spare_rows(f, skipping.get(place), spare) for place, f in enumerate(active.fragments)]
 
         if skipping:
             self._looking[active.txn] = set()
@@ -136,16 +135,16 @@ class RowLocking:
             if any(_may_find_more(asked[place], found.rows[place], free[place]) for place in free):
                 self._look(active, evaluate, then, skipping, spare * 4)
             else:
-                then(*self._settled(active, found, free))
+                then(*self._lock_rows(active, found, free))
 
         evaluate(asked, looked)
 
     # -- rows
 
-    def _settled(
+    def _lock_rows(
         self, active: Active, found: Evaluation, free: dict[int, list[list[object]]]
     ) -> tuple[Evaluation, LockNeed]:
-        """Rows get their locks, and lose their keys."""
+        """Locks the rows, or returns their locks if the statement may wait, and removes the added key columns."""
         waited: LockNeed = []
         for place, fragment in enumerate(active.fragments):
             rows = fragment.rows
@@ -166,8 +165,8 @@ class RowLocking:
     def _free(
         self, active: Active, fragment: Fragment, rows: Sequence[list[object]], changed: set[Node]
     ) -> list[list[object]]:
-        """The rows that can be locked at once, as many as are wanted, without those that were written meanwhile."""
-        assert fragment.rows is not None, "only who locks rows leaves some out"
+        """Returns the rows that can be locked at once and were not written meanwhile, up to the LIMIT."""
+        assert fragment.rows is not None, "only a locking SELECT skips rows"
         limit = fragment.rows.limit
         found: list[list[object]] = []
         for row in rows:
@@ -179,10 +178,10 @@ class RowLocking:
         return found
 
     def _need(self, fragment: Fragment, rows: RowLocks, row: Sequence[object]) -> LockNeed:
-        """The lock on a row, and those above it."""
+        """Returns the lock on a row, and the intention locks above it."""
         ((table_id, _),) = fragment.tables
         table = self._state.engine.table(table_id)
-        assert table is not None, "rows of a table that this shard does not hold"
+        assert table is not None, "the rows belong to a table that this shard does not have"
         *prefixes, key = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))(row[-rows.keys :])
         mode = MODES[rows.mode]
         intention = IX if mode == X else IS
@@ -194,7 +193,7 @@ class RowLocking:
         return self._take(active, _planned(fragment))
 
     def _take(self, active: Active, need: LockNeed) -> bool:
-        """All of it, if it is free at once."""
+        """Takes all these locks if they are free, and otherwise none."""
         return self._locks.is_free(active.txn, active.age, need) and self._locks.request(active.txn, active.age, need)
 
     def _not_available(self, active: Active, fragment: Fragment, need: LockNeed) -> ErrorInfo:
@@ -216,8 +215,8 @@ def _skips(fragment: Fragment) -> bool:
     return fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED
 
 
-def _asked(fragment: Fragment, may_look: bool | None, spare: int) -> Fragment:
-    """What the engine is asked for one: of SKIP LOCKED some rows more, or nothing, where its table is locked."""
+def _with_spare_rows(fragment: Fragment, may_look: bool | None, spare: int) -> Fragment:
+    """Adapts a SKIP LOCKED fragment, so that it reads `spare` extra rows, or nothing if its table is locked."""
     if may_look is None or fragment.rows is None:
         return fragment
     if not may_look:
@@ -229,6 +228,6 @@ def _asked(fragment: Fragment, may_look: bool | None, spare: int) -> Fragment:
 
 
 def _may_find_more(asked: Fragment, found: ShardRows, free: Sequence[object]) -> bool:
-    """Fewer rows are free than are wanted, and there were as many as were asked for."""
+    """Returns whether too few rows are free although the search reached its LIMIT."""
     limit = asked.rows.limit if asked.rows is not None else -1
     return bool(asked.sql) and 0 <= len(free) < limit and len(found.rows) == asked.params[-2]

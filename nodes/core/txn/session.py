@@ -1,17 +1,14 @@
-"""One interactive transaction, driven by its gateway step by step until it is committed.
+"""Runs the gateway's side of an interactive transaction, step by step (docs/architecture/5-shard-transactions.md).
 
     OPEN ── run ──> RUNNING ── all shards hold it ──> OPEN
      │                 └── refused, lost, out of time ──> OVER: rolled back on all shards
      └── commit: an Attempt (attempt.py) goes on from `shards`, with PREPARE as the last step of each shard, or CONFIRM
 
-A step goes to the shards that its statements concern, as one message each; `keep` says which came out well, so a step
-that failed anywhere leaves nothing: each next message names, at its shard, the last step that is to stand. Messages are
-sent again until they are answered.
+A step sends one message to each shard that its statements touch, and resends it until it is answered. Each message
+names the last step that the shard must `keep`, so a step that failed on any shard leaves no changes on the others.
 
-*Invariants*: a shard's term is that of the first answer it gave; after that only the leader of this term is asked for
-more. After OVER nothing is sent for the id but that it is aborted, or by its Attempt.
-
-See docs/architecture/5-shard-transactions.md.
+*Invariants*: a shard's first answer fixes its term, and only the leader of that term can run later steps. After OVER,
+the session sends only the abort. A commit is sent by its Attempt.
 """
 
 from __future__ import annotations
@@ -32,8 +29,8 @@ Then = Callable[[Rows, Held | None], None]
 
 
 class ShardSteps:
-    """What a shard was asked: the `number` of the last step, that of the one to `keep`; since it has answered, the node
-    that is its `holder`, and the `term` that this one named."""
+    """Tracks the `number` of the last step sent to a shard, and the step to `keep`. The shard's first answer sets
+    `term`, and `holder`, the node that holds the transaction."""
 
     __slots__ = ("answer", "fragments", "holder", "keep", "number", "sent_at", "sent_to", "term")
 
@@ -45,13 +42,13 @@ class ShardSteps:
 
 
 class Session:
-    """`on_lost(refusal)` is called once if it ends by itself; then it did not happen and never will."""
+    """Calls `on_lost(refusal)` once if the transaction aborts by itself. It then did not happen and never will."""
 
     def __init__(self, txn: bytes, age: bytes, home: str, sender: Sender, on_lost: Callable[[Refused], None]) -> None:
         self.txn = txn
         self.age = age
         self.state = OPEN
-        self.may_have_written = False  # on some shard; also what is undone since
+        self.may_have_written = False  # covers all shards, and stays set if the write is undone
         self.shards: dict[str, ShardSteps] = {}
         self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
         self._home = home
@@ -64,9 +61,9 @@ class Session:
     # -- steps
 
     def run(self, parts: dict[str, list[Fragment]], deadline: int, then: Then) -> None:
-        """`then(rows by shard, None)` when all shards hold it, or `then({}, held)` with one that says why it is not.
-        What is not kept (`keep`) afterwards is as if it had not been asked."""
-        assert self.state == OPEN, "one step after the other"
+        """Runs a step. Calls `then(rows by shard, None)` if all shards succeed, or else `then({}, held)` with a failed
+        answer. The step's changes are discarded unless the caller then calls `keep`."""
+        assert self.state == OPEN, "the session must be open, with no step running"
         self.state, self._deadline, self._concerned, self._then = RUNNING, deadline, list(parts), then
         for shard, fragments in parts.items():
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
@@ -76,17 +73,17 @@ class Session:
             self._send(shard, asked)
 
     def keep(self) -> None:
-        """The last step stands."""
+        """Keeps the changes of the last step."""
         for shard in self._concerned:
             self.shards[shard].keep = self.shards[shard].number
 
     def save(self, name: str) -> None:
-        """As the newest savepoint; an older one of that name is none any more."""
+        """Creates a savepoint, which replaces an older one of the same name."""
         self.savepoints.pop(name, None)
         self.savepoints[name] = {shard: asked.keep for shard, asked in self.shards.items()}
 
     def back_to(self, name: str) -> None:
-        """What came after it is undone, and newer ones are gone."""
+        """Rolls back to a savepoint, and drops all newer ones."""
         while next(reversed(self.savepoints)) != name:
             self.savepoints.popitem()
         for shard, asked in self.shards.items():
@@ -107,7 +104,7 @@ class Session:
     def _answered(self, answers: list[Held]) -> None:
         self.state = OPEN
         then, self._then = self._then, None
-        assert then is not None, "who runs a step waits for it"
+        assert then is not None, "a running step must have a callback"
         bad = [answer for answer in answers if answer.error is not None or answer.version >= 0]
         then({} if bad else {answer.shard: answer.rows for answer in answers}, bad[0] if bad else None)
 
@@ -119,9 +116,9 @@ class Session:
         if message.cause != NOT_LEADER:
             self._lose(message)
         elif asked.term and sender not in (asked.holder, asked.sent_to):
-            return  # who led before that one
+            return  # the refusal comes from an earlier leader
         elif asked.term:
-            words = f"what it held at {message.shard} is gone, with the leader of that time"
+            words = f"its state at {message.shard} is gone because the leader changed"
             self._lose(Refused(self.txn, message.shard, ENDED, error=ErrorInfo("aborted", words, "40001")))
         else:
             asked.sent_to = 0
@@ -156,18 +153,18 @@ class Session:
         asked.sent_at = self._sender.now
         self._sender.note(steps.SENT, self.txn, shard, asked.sent_to)
 
-    # -- the end
+    # -- ending
 
     def roll_back(self) -> None:
-        """It never happens: commit was not proposed for the id and will not be."""
+        """Aborts on all shards. This is final, because no commit was or will be proposed for the id."""
         if self.state != OVER:
             self.state = OVER
             for shard in self.shards:
                 self._sender.to_leader(shard, Outcome(self.txn, False, 0, self._home))
 
     def end(self) -> dict[str, ShardSteps]:
-        """Commit goes on from here, by an Attempt."""
-        assert self.state == OPEN, "one step after the other"
+        """Ends the session, and returns the state that an Attempt needs to commit it."""
+        assert self.state == OPEN, "the session must be open, with no step running"
         self.state = OVER
         return self.shards
 

@@ -1,38 +1,39 @@
-"""The steps of interactive transactions at a shard leader (docs/architecture/5-shard-transactions.md).
+"""A shard's leader runs the steps of interactive transactions (docs/architecture/5-shard-transactions.md).
 
     gateway                          shard leader
       │ Execute(HOLD, 1, term 0) ──>   locks, evaluates; keeps the images in memory
       │ <────────────── Held(1, term)
       │ Execute(HOLD, 2, keep 1) ──>   evaluates on the images as of step 1
       │ <────────────── Held(2)
-      │ Execute(PREPARE, 3, keep 2) >  PrepareTxn in its log, as of any other participant
+      │ Execute(PREPARE, 3, keep 2) >  PrepareTxn in its log, like any other participant
       │ <────────────── Voted
       │
-      │ Execute(CONFIRM, 3, keep 2) >  or, if it wrote on no shard: a read index, and then the locks go
+      │ Execute(CONFIRM, 3, keep 2) >  or, if it wrote on no shard: read index, then release the locks
       │ <────────────── Finished
 
-A step names the one whose images it goes on from, so a failed statement, and a savepoint that is gone back to, leave
-nothing; locks stay. A repeat of the last step is answered as it was.
+Each step names the step whose images it builds on. So a failed statement or a rollback to a savepoint leaves no
+changes, although the locks stay. A duplicate of the last step gets the same answer again.
 
-*Invariants*: only the first step opens. The later ones name what its answer named (`term`): for with another leader, or
-another opening by the same one, a late copy of the first step for one, went locks and images. Errors are told when a
-read index confirms the leadership. Until it is prepared this shard may end it: for an older one that waits, or when its
-gateway knows nothing of it, or is silent.
+*Invariants*: only the first step opens a transaction, and later steps repeat the `term` of its answer. A new leader, or
+a second opening by a late duplicate of the first step, has another term, because the locks and images are lost. Errors
+are reported only after a read index. Until a transaction is prepared, the shard may abort it: when an older one waits
+for it, or when its gateway is silent or does not know it.
 
-*Why one that only read may end without an entry*: let T be the moment at which its gateway, with an answer to every
-statement from every shard, sends the first CONFIRM. Each shard answers that only by the very opening, of one time of
-leadership, that answered all its steps there: the message names it by its term, and whatever ends an opening (a wound,
-a time-out, `unlead`) takes it out of this leader's memory, with its locks. A majority answers the round that begins
-when the CONFIRM comes, at T or later; who leads next needs a vote out of that majority, given afterwards. So from its
-first evaluation until T nobody but this leader granted a lock or got an entry chosen at the shard, and it kept these
-locks. That is so at every shard: at T all locks stand together, and all that was read is what is committed. T is its
-place in the order: who conflicts with it ended here before the lock was granted, so drew its commit_ts before T, or
-gets its own lock after T and draws later. Who was answered before this one began drew before T; who begins after its
-answer draws after T. So the shard that is confirmed first releases at once: what is done there next comes behind T. All
-copies of CONFIRM leave at T or later, so a repeat is answered from memory as the first was. Where that memory is gone
-it is refused, and the gateway gives the transaction up, which it may: it has told nobody anything, and nothing is to be
-undone. Its home is not asked, and may have been fenced: who fences goes to the gateway first
-(nodes/gateway/inquiries.py).
+*Why a read-only transaction needs no entry.* Let T be the moment when the gateway, which has every shard's answer to
+every statement, sends the first CONFIRM.
+- Only the opening that answered all steps at a shard can confirm. The message names it by its term, and anything that
+  ends it (a wound, a timeout, `unlead`) removes it from the leader's memory together with its locks.
+- A majority answers a round that begins at T or later, and any next leader needs a later vote from that majority. So
+  from the first evaluation until T, only this leader granted locks or got entries chosen, and it kept these locks.
+- This holds on every shard. So at T all locks are held together, and everything that was read is the committed state.
+- T is the transaction's place in the serial order. A conflicting transaction either ended before the lock was granted,
+  and drew its commit_ts before T, or gets its lock and its commit_ts after T. A transaction that was answered before
+  this one began drew before T, and one that begins after this one's answer draws after T.
+
+So each shard releases its locks as soon as it has confirmed. Every duplicate of CONFIRM is sent at T or later, and gets
+the remembered answer. If that is lost, the shard refuses and the gateway aborts, which is safe because it has reported
+nothing and there is nothing to undo. The home is not asked and may hold a fence, which is why a fence goes to the
+gateway first (nodes/gateway/inquiries.py).
 """
 
 from __future__ import annotations
@@ -59,13 +60,13 @@ from nodes.errors import ErrorInfo
 if TYPE_CHECKING:
     from nodes.core.txn.participant import Participant
 
-ASK_TICKS = 20  # a gateway of which nothing was heard for so long is asked whether it knows of the transaction
-SILENT_TICKS = 100  # and if nothing is heard for so long, it is ended
-MARGIN_TICKS = 40  # a gateway ends who rests for too long before a shard does
+ASK_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
+SILENT_TICKS = 100  # after this much silence the shard aborts the transaction
+MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
 
 
 class Interactive:
-    """The part of `participant`, and like it of one time of leadership."""
+    """Belongs to one participant, and so to one leadership."""
 
     def __init__(self, participant: Participant) -> None:
         self._openings = participant.state.epoch << 32
@@ -73,7 +74,7 @@ class Interactive:
         self._host = participant.host
 
     def next_term(self) -> int:
-        """Unlike every other opening's, here and at other leaders."""
+        """Returns a term that no other opening has, on this or any other leader."""
         self._openings += 1
         return self._openings
 
@@ -93,7 +94,7 @@ class Interactive:
             participant.drop(active, self._gone(message.txn))
             participant.run()
         elif active.state == HOLDING:
-            self._go_on(active, message)
+            self._run_step(active, message)
 
     def _open(self, message: Execute) -> None:
         if self._participant.answer_from_record(message):
@@ -104,9 +105,9 @@ class Interactive:
             self._participant.send(message.gateway, self._gone(message.txn))
 
     def _gone(self, txn: bytes) -> Refused:
-        return self._ended(txn, f"what it held at {self._host.group} is gone, with the leader of that time")
+        return self._ended(txn, f"its state at {self._host.group} is gone because the leader changed")
 
-    def _go_on(self, active: Active, message: Execute) -> None:
+    def _run_step(self, active: Active, message: Execute) -> None:
         active.begin(message, self._host.now)
         if active.finish == HOLD:
             active.move(LOCKING)
@@ -124,7 +125,7 @@ class Interactive:
         self._hold(active, Held(active.txn, self._host.group, active.number, active.term, active.rows))
 
     def failed(self, active: Active, refusal: Refused) -> None:
-        """It left nothing. Locks held, a read index of the same term: only then is that true."""
+        """Reports a failed step, which changed nothing, once a read index has confirmed this leadership."""
         active.move(CONFIRMING)
         version = refusal.version if refusal.cause == STALE else -1
         answer = Held(active.txn, self._host.group, active.number, active.term, [], refusal.error, version)
@@ -133,7 +134,7 @@ class Interactive:
             participant = self._participant
             if not confirmed or participant.active.get(active.txn) is not active:
                 return
-            if active.told is False or active.refusal is not None:
+            if active.early_outcome is False or active.refusal is not None:
                 participant.drop(active, active.refusal or self._ended(active.txn, "aborted by its gateway"))
             else:
                 self._hold(active, answer)
@@ -143,7 +144,7 @@ class Interactive:
 
     def _hold(self, active: Active, answer: Held) -> None:
         active.move(HOLDING)
-        self._participant.ends.look()
+        self._participant.ends.propose_if_idle()
         active.held = answer
         active.seen_ts = self._participant.state.largest_ts
         active.asked = self._host.now
@@ -151,21 +152,21 @@ class Interactive:
         self._participant.send(active.gateway, answer)
 
     def _renew(self, active: Active) -> None:
-        """Its gateway is there, and looks itself for how long its client rests."""
+        """Extends the deadline, because the gateway is alive and enforces the client's idle limit itself."""
         active.since = self._host.now
         active.deadline = self._host.now + self._host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
 
-    # -- the end of one that only read
+    # -- ending a read-only transaction
 
     def _confirm(self, active: Active) -> None:
-        """`seen_ts` is as of its last step: what was applied since it need not have seen."""
+        """Confirms by a read index. `seen_ts` dates from the last step, because later commits were not read."""
         if active.earlier:
-            words = f"it wrote at {self._host.group}, and was to end there as one that only read"
+            words = f"it wrote at {self._host.group}, so it cannot end as a read-only transaction"
             self._participant.drop(active, self._ended(active.txn, words))
             self._participant.run()
             return
         active.move(CONFIRMING)
-        answer = Finished(active.txn, self._host.group, 0, [], active.seen_ts)
+        answer = Finished(active.txn, self._host.group, commit_ts=0, rows=[], seen_ts=active.seen_ts)
 
         def then(confirmed: bool) -> None:
             participant = self._participant
@@ -177,7 +178,7 @@ class Interactive:
 
         self._host.confirm(then)
 
-    # -- is it still wanted?
+    # -- detecting abandoned transactions
 
     def on_deciding(self, message: Deciding) -> None:
         active = self._participant.active.get(message.txn)

@@ -1,7 +1,7 @@
-"""The state machine of a shard group: its replicated state, and what its leader does.
+"""A shard's state machine connects its replicated state with the parts that run on its leader.
 
-*Invariants*: no leader serves before an entry of its own epoch is applied (`lead`); what a leader answers about the end
-of a transaction, it answers after the entry that contains it is applied.
+*Invariants*: a leader serves only after an entry of its own epoch is applied (`lead`). It reports a transaction's
+outcome only after the entry with that outcome is applied. See docs/architecture/5-shard-transactions.md.
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ from nodes.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
 
 
 class Leadership:
-    """Everything a shard leader has in memory; gone with its epoch."""
+    """Holds the in-memory state of a shard's leader, which is discarded when its epoch ends."""
 
     def __init__(self, state: ShardState, reader: Reader, host: Host) -> None:
         self.participant = Participant(state, host)
         self.snapshots = Snapshots(self.participant, reader, host)
         self.doubts = Doubts(state, host)
-        self.acknowledged: dict[str, dict[bytes, None]] = {}  # by home, since the last tick
+        self.acknowledged: dict[str, dict[bytes, None]] = {}  # commits to acknowledge at the next tick, by home
         self.fences: dict[bytes, list[AskFate]] = {}
 
 
 class Shard:
-    """One replica's state machine (`Machine` of nodes/core/host.py)."""
+    """Implements `Machine` (nodes/core/host.py)."""
 
     def __init__(self, engine: Engine, host: Host) -> None:
         self.host = host
@@ -127,14 +127,14 @@ class Shard:
         self.state.flush()
 
     def _refuse(self, sender: int, message: Any) -> None:
-        """Not the leader: whoever asked hears it, and whom to try."""
+        """Answers that this replica does not lead, and names the presumed leader."""
         group, leader = self.host.group, self.host.leader
         if isinstance(message, Execute):
             self.host.send(message.gateway, GATEWAY, Refused(message.txn, group, NOT_LEADER, leader))
         elif isinstance(message, SnapshotRead):
             self.reader.refuse(message, NOT_LEADER)
         elif isinstance(message, AskFate):
-            self.host.send(message.gateway, GATEWAY, FateKnown(message.number, message.txn, "", 0, "", leader))
+            self.host.send(message.gateway, GATEWAY, FateKnown(message.number, message.txn, "", 0, "", leader=leader))
         elif isinstance(message, Outcome | AskCatalog | AskClosed):
             self.host.send(sender, GATEWAY, NotHome(b"", group, leader))
 
@@ -145,32 +145,32 @@ class Shard:
         leading.participant.on_execute(message)
 
     def _on_dated(self, leading: Leadership, message: Dated | Execute) -> None:
-        """Its gateway has dated it (ages.py). An Execute that comes again says so too, for a Dated may be lost."""
+        """Adopts the age that the gateway assigned (ages.py). A resent Execute has it too, in case Dated was lost."""
         participant, age = leading.participant, message.age + message.txn
         active = participant.active.get(message.txn)
         if active is not None and age < active.age:
             participant.grow_older(active, age)
 
-    # -- what was applied, at the leader
+    # -- applied entries, on the leader
 
-    def _note(self, entry: Entry, said: ShardEntry) -> None:
+    def _note(self, entry: Entry, decoded: ShardEntry) -> None:
         at = (entry.epoch, entry.slot)
-        if isinstance(said, PrepareTxn):
-            self.host.note(steps.PREPARED, said.txn, at)
-        elif isinstance(said, EndTxn):
-            self.host.note(steps.ENDED, said.txn, (*at, said.commit, said.commit_ts))
-        elif isinstance(said, CommitTxn):
-            self.host.note(steps.COMMITTED, said.txn, (*at, said.commit_ts))
-        elif isinstance(said, AbortTxn):
-            self.host.note(steps.ABORTED, said.txn, (*at, said.reason))
+        if isinstance(decoded, PrepareTxn):
+            self.host.note(steps.PREPARED, decoded.txn, at)
+        elif isinstance(decoded, EndTxn):
+            self.host.note(steps.ENDED, decoded.txn, (*at, decoded.commit, decoded.commit_ts))
+        elif isinstance(decoded, CommitTxn):
+            self.host.note(steps.COMMITTED, decoded.txn, (*at, decoded.commit_ts))
+        elif isinstance(decoded, AbortTxn):
+            self.host.note(steps.ABORTED, decoded.txn, (*at, decoded.reason))
 
     def _on_applied(self, leading: Leadership, entry: ShardEntry) -> None:
         if isinstance(entry, PrepareTxn):
             if entry.txn in self.state.prepared:
                 leading.doubts.on_prepared(entry.txn)
-            told = leading.participant.on_prepared(entry)
-            if told is not None:
-                self._end(leading, entry.txn, told, 0)
+            early_outcome = leading.participant.on_prepared(entry)
+            if early_outcome is not None:
+                self._end(leading, entry.txn, early_outcome, 0)
         elif isinstance(entry, EndTxn):
             self._on_end_applied(leading, entry)
         elif isinstance(entry, CommitTxn):
@@ -207,10 +207,10 @@ class Shard:
             if message.commit and outcome.commit:
                 self._acknowledge(leading, txn)
         elif message.commit:
-            if self.state.is_expired(txn):  # it was resolved here, or the mark had not passed it
+            if self.state.is_expired(txn):  # the mark passes only transactions that have ended here
                 self._acknowledge(leading, txn)
         else:
-            leading.participant.on_abort_told(txn)
+            leading.participant.on_gateway_abort(txn)
             leading.participant.run()
 
     def _end(self, leading: Leadership, txn: bytes, commit: bool, commit_ts: int) -> None:
@@ -218,7 +218,7 @@ class Shard:
         leading.participant.ends.add(txn, commit, commit_ts, is_awaited)
 
     def _acknowledge(self, leading: Leadership, txn: bytes) -> None:
-        """At the next tick: nobody waits for it, and one message for each home does."""
+        """Queues an acknowledgement. Nothing waits for it, so one message per home and tick is enough."""
         leading.acknowledged.setdefault(ids.home_of(txn), {})[txn] = None
 
     def _flush_acknowledged(self, leading: Leadership) -> None:
@@ -236,15 +236,15 @@ class Shard:
                 leading.fences.setdefault(message.txn, []).append(message)
                 self.host.propose(encode(AbortTxn(message.txn, FENCED)))
             else:
-                self._tell_fate(leading, message)
+                self._report_fate(leading, message)
 
         self.host.confirm(then)
 
     def _answer_fences(self, leading: Leadership, txn: bytes) -> None:
         for message in leading.fences.pop(txn, ()):
-            self._tell_fate(leading, message)
+            self._report_fate(leading, message)
 
-    def _tell_fate(self, leading: Leadership, message: AskFate) -> None:
+    def _report_fate(self, leading: Leadership, message: AskFate) -> None:
         outcome = self.state.outcome(message.txn)
         if outcome is None:
             is_active = message.txn in leading.participant.active

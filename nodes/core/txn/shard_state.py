@@ -1,15 +1,14 @@
-"""What the entries of a shard's log do, the same on every replica (docs/architecture/5-shard-transactions.md).
+"""Applies a shard's log entries, in the same way on every replica (docs/architecture/5-shard-transactions.md).
 
-What was applied since the last `flush` is in memory and in the log; `flush` puts it into the store, once a second, in
-one local transaction for many entries: a page is written once for all of them, and what was prepared has ended by then.
-Lookups look at memory first. Who looks into the store flushes first, but for statements that touch nothing of it.
+Applied entries stay in memory until `flush` writes them in one local transaction, once a second. So each page is
+written once for many entries, and most prepared transactions end before they are written. Lookups check memory first. A
+statement that reads the store flushes first, unless it touches no unwritten row.
 
-*Invariants*: the first of CommitTxn, PrepareTxn and AbortTxn for an id counts, later ones are answered from it; a
-prepared id ends once; every entry moves the applied slot by one, that of the engine in the local transaction that holds
-its rows. A state built from its store, and given the entries behind the store's applied slot, is the state that never
-was restarted. An entry that cannot be applied or written stops the replica (`ReplicaStopped`), and this object is of no
-more use; while the store cannot be written for now (`StoreBlocked`), what was applied stays in memory, and who has to
-look into the store is refused. What the marks have passed and is unknown takes no effect.
+*Invariants*: the first CommitTxn, PrepareTxn or AbortTxn for an id counts, and answers all later ones. A prepared id
+ends once. An unknown id below the marks has no effect. Each entry advances the applied slot by one, and the engine
+stores that slot atomically with the rows. Reopening the store and applying the later entries gives the same state as
+never restarting. An entry that cannot be applied or written raises `ReplicaStopped`, and this object is then unusable.
+While the store is blocked (`StoreBlocked`), applied entries stay in memory and reads that need a flush are refused.
 """
 
 from __future__ import annotations
@@ -49,8 +48,8 @@ FORGET_A_TICK = 500
 
 
 class ShardState:
-    """The replicated state: in the engine, with the prepared transactions in memory too. `marks`, `applied`, `epoch`:
-    as of the last entry, written or not."""
+    """The engine holds the replicated state, and prepared transactions are also kept in memory. `marks`, `applied` and
+    `epoch` reflect the last applied entry, even if it is not written yet."""
 
     def __init__(self, group: str, engine: Engine) -> None:
         self.group = group
@@ -59,18 +58,18 @@ class ShardState:
         self.applied, self.epoch, self.marks = engine.applied, engine.epoch, engine.marks
         self._has_to_forget = True
         self._unwritten = Unwritten()
-        self._bytes = 0  # of entries since the last flush
-        self._flush_at = ids.group_code(group) % FLUSH_TICKS  # the shards of a node not all at once
+        self._bytes = 0  # the size of the entries since the last flush
+        self._flush_at = ids.group_code(group) % FLUSH_TICKS  # staggers the flushes of a node's shards
         self._ended = RememberedIds(engine.newest_outcome())
 
     @property
     def largest_ts(self) -> int:
-        """The largest commit_ts applied."""
+        """Returns the largest applied commit timestamp."""
         return self.marks.largest_ts
 
     def apply(self, entries: list[Entry]) -> list[tuple[Entry, ShardEntry]]:
-        """Returns those that say something, in order, with what it is."""
-        said: list[tuple[Entry, ShardEntry]] = []
+        """Applies the entries, and returns each with its decoded form. Leaves out no-ops and membership changes."""
+        decoded: list[tuple[Entry, ShardEntry]] = []
         for entry in entries:
             if entry.slot != self.applied + 1:
                 raise ReplicaStopped(f"{self.group}: slot {entry.slot} cannot follow the applied slot {self.applied}")
@@ -78,20 +77,20 @@ class ShardState:
             if data.startswith(MARK):
                 self._unwritten.members = Configuration(entry.slot, decode_members(data))
             elif data:
-                said.append((entry, each := decode_shard_entry(data)))
+                decoded.append((entry, each := decode_shard_entry(data)))
                 self._apply_one(each, data)
             self.applied, self.epoch = entry.slot, max(self.epoch, entry.epoch)
             self._bytes += len(data)
         if self._unwritten.has_ddl:
             self.flush()
         elif (
-            self.applied - self.engine.applied >= FLUSH_ENTRIES or self._bytes >= FLUSH_BYTES or self._unwritten.is_much
+            self.applied - self.engine.applied >= FLUSH_ENTRIES or self._bytes >= FLUSH_BYTES or self._unwritten.is_full
         ):
             self._try_to_flush()
-        return said
+        return decoded
 
     def flush(self) -> None:
-        """Everything that was applied, into the store, in one local transaction."""
+        """Writes all applied entries to the store in one local transaction."""
         engine = self.engine
         if self.applied == engine.applied:
             return
@@ -113,12 +112,12 @@ class ShardState:
             self.flush()
 
     def evaluate(self, fragments: Sequence[Fragment], earlier: Sequence[Image], budget_ms: float) -> Evaluation:
-        """As the engine does, after everything that was applied. TakesLong."""
+        """Evaluates like the engine, but also sees unwritten entries. May raise TakesLong."""
         self.write_for(fragments)
         return self.engine.evaluate(fragments, earlier, budget_ms)
 
     def write_for(self, fragments: Sequence[Fragment]) -> None:
-        """Flush what these may look at."""
+        """Flushes if the fragments might read unwritten changes."""
         if self._unwritten.concerns(fragments):
             self.flush()
 
@@ -126,16 +125,16 @@ class ShardState:
         return ids.home_of(txn) == self.group
 
     def is_late(self, txn: bytes) -> bool:
-        """Is an id that is unknown here to be refused?"""
+        """Returns whether this id is too old to be started here."""
         return ids.time_of(txn) <= self.marks.late
 
     def is_expired(self, txn: bytes) -> bool:
-        """May a record of this id have been here, and be gone?"""
+        """Returns whether a record of this id may have been deleted."""
         marks = self.marks
         return ids.time_of(txn) <= (marks.home if self.is_home_of(txn) else marks.late)
 
     def tick(self, now: int) -> None:
-        """Flush when that is due, and remove some of what the written marks have passed."""
+        """Flushes when that is due, and deletes a batch of the data below the written marks."""
         if now % FLUSH_TICKS == self._flush_at:
             self._try_to_flush()
         if self._has_to_forget:
@@ -192,17 +191,17 @@ class ShardState:
         if known is None and self.is_expired(entry.txn):
             return
         if known is None and entry.commit:
-            raise ReplicaStopped(f"{self.group}: commit of {entry.txn.hex()}, which was never prepared here")
+            raise ReplicaStopped(f"{self.group}: cannot commit {entry.txn.hex()}, which was never prepared here")
         if known is None:
             self._remember(entry.txn, OutcomeRecord(False, 0, "aborted"))
         elif known.commit != entry.commit:
-            raise ReplicaStopped(f"{self.group}: {entry.txn.hex()} ended twice, differently")
+            raise ReplicaStopped(f"{self.group}: {entry.txn.hex()} ended twice, with different outcomes")
 
     def _on_commit(self, entry: CommitTxn) -> None:
         if self._is_ended(entry.txn) or self.is_late(entry.txn):
             return
         if entry.txn in self.prepared:
-            raise ReplicaStopped(f"{self.group}: one-shard commit of {entry.txn.hex()}, which is prepared")
+            raise ReplicaStopped(f"{self.group}: a one-shard commit names {entry.txn.hex()}, which is prepared")
         seen_ts = 0 if entry.commit_ts else self.largest_ts
         self._remember(entry.txn, OutcomeRecord(True, entry.commit_ts, "", entry.rows, seen_ts))
         if entry.images:

@@ -1,15 +1,13 @@
-"""Snapshot reads at a shard leader: no locks, one timestamp, repeatable for ever.
+"""A shard's leader serves repeatable reads at a timestamp, without locks (docs/architecture/5-shard-transactions.md).
 
-A question is answered after a quorum round begun after it came proved the leadership, and after those in flight on
-arrival that overlap what is read, and may commit at or below `ts`, have ended here.
+A read waits for a quorum round that began after its arrival. It also waits for the transactions that were in flight on
+its arrival, overlap with it, and may commit at or below its `ts`.
 
-*Invariants*: every transaction with commit_ts <= ts was in flight on all its shards before ts was drawn; so it is met
-in flight, or finished. `floor` of one in flight lies below its commit_ts: with floor >= ts it need not be waited for.
-A timestamp is *closed* as of a slot if all that ever commits at or below it is in the log up to there: it is a value
-that the oracle gave, or less, at most the `floor` of everything in flight when the slot was the applied one, and told
-only after a round begun after that, so whoever leads later was not in flight with anything below it.
-
-See docs/architecture/5-shard-transactions.md.
+*Invariants*: a transaction with commit_ts <= ts was in flight on all its shards before ts was drawn, so the read finds
+it in flight or finished. A transaction commits above its `floor`, so the read can ignore it if floor >= ts.
+A timestamp is *closed* as of a slot if the log up to that slot contains every commit at or below it. The leader closes
+the minimum of an oracle timestamp and all floors in flight, as of its applied slot. It reports that only after a new
+quorum round, so no later leader can have a transaction in flight below it.
 """
 
 from __future__ import annotations
@@ -25,12 +23,12 @@ from nodes.core.txn.reader import Reader
 from nodes.core.txn.states import APPENDED, ASKING, LockNeed
 from nodes.sql.schema import CATALOG_TABLE
 
-NO_TIMESTAMP = 1 << 63  # above every timestamp: all in flight are waited for
+NO_TIMESTAMP = 1 << 63  # exceeds every timestamp, so the read waits for all conflicting transactions in flight
 CATALOG_WAIT_TICKS = 200
 
 
 class Question:
-    """What waits: for its confirmation and for the transactions in `waits`; then `run()`, or `refuse(cause)`."""
+    """A read waits for its quorum round and for the transactions in `waits`. It ends with `run` or `refuse`."""
 
     __slots__ = ("confirmed", "deadline", "refuse", "run", "waits")
 
@@ -45,7 +43,7 @@ class Question:
 
 
 class Snapshots:
-    """All questions of one time of leadership, by (gateway, number)."""
+    """Holds the waiting reads of one leadership, by (gateway, number)."""
 
     def __init__(self, participant: Participant, reader: Reader, host: Host) -> None:
         self.participant = participant
@@ -67,7 +65,7 @@ class Snapshots:
         )
 
     def on_ask_catalog(self, message: AskCatalog) -> None:
-        """A DDL that is committed, but not yet here, is in flight here: the answer waits for it as a snapshot does."""
+        """Reports the catalog version. Like a snapshot, it waits for DDL in flight, which may already be committed."""
 
         def run() -> None:
             answer = CatalogIs(message.number, self.participant.state.engine.catalog_version)
@@ -84,8 +82,8 @@ class Snapshots:
         self.close(message.ts, closed)
 
     def close(self, ts: int, then: Callable[[int, int], None]) -> None:
-        """`then(ts or less, slot)`: that is closed as of the slot. `ts` is a value that the oracle gave. It is taken
-        now, and told after a round begun now. What has ended, and only waits to be proposed, holds it back."""
+        """Closes a timestamp up to the oracle value `ts`, and calls `then(timestamp, slot)` after a new quorum round.
+        Both values are taken now. A decided transaction holds the timestamp back until its EndTxn is applied."""
         self.participant.ends.propose()
         self.participant.seen = max(self.participant.seen, ts)
         closed, slot = min([ts, *self.participant.floors_in_flight()]), self.participant.state.applied
@@ -109,7 +107,7 @@ class Snapshots:
         return any(question.waits for question in self.questions.values())
 
     def on_ended(self, txn: bytes) -> None:
-        """A transaction's end is committed locally."""
+        """Resumes the reads that waited for `txn`, whose final entry is now applied."""
         for key, question in list(self.questions.items()):
             if txn in question.waits:
                 del question.waits[txn]

@@ -1,17 +1,14 @@
-"""The life of a transaction at a shard leader, as a table.
+"""Lists the states of a transaction on a shard's leader (docs/architecture/5-shard-transactions.md).
 
-    LOCKING     waits for locks
-    EVALUATING  a helper process evaluates it, under the locks that it has; nothing waits for that but who wants those
-    ASKING      all locks held, the oracle is asked for commit_ts (one-shard commit)
-    APPENDED    its PrepareTxn or CommitTxn is proposed: nothing but its application ends it
-    HOLDING     a step of an interactive transaction is done, the next one is waited for
-    CONFIRMING  an answer that no entry confirms waits for a read index, the end of one that only read too
-    ENDING      its AbortTxn is proposed; the refusal leaves when it is applied
+    LOCKING     It waits for locks.
+    EVALUATING  A helper process evaluates it. It blocks only transactions that need its locks.
+    ASKING      It holds all locks and waits for the oracle's commit_ts (one-shard commit).
+    APPENDED    Its PrepareTxn or CommitTxn is proposed. Only applying that entry can end it.
+    HOLDING     It is interactive, and waits for its next step.
+    CONFIRMING  Its answer needs no entry and waits for a read index, as at the end of a read-only transaction.
+    ENDING      Its AbortTxn is proposed. The refusal is sent when that entry is applied.
 
-Prepared transactions are no longer here but in the shard's replicated state. *In flight* are ASKING,
-APPENDED and the prepared.
-
-See docs/architecture/5-shard-transactions.md.
+A prepared transaction moves to the shard's replicated state. *In flight* means ASKING, APPENDED or prepared.
 """
 
 from __future__ import annotations
@@ -38,50 +35,45 @@ NEXT: dict[int, tuple[int, ...]] = {
 }
 
 
-NOTHING: dict[int, list[Image]] = {}  # is kept of a transaction that is no interactive one
+NOTHING: dict[int, list[Image]] = {}  # all one-shot transactions share this empty `kept`
 
 
 class Active:
-    """One transaction that this shard leader executes. `age` ends with the id, so that no two are equal whatever a
-    client named; `floor` is the largest oracle value seen when it went in flight. Of an interactive transaction,
-    `number` is the step that came last and `held` its answer; `kept` are the images as of each step that may be gone
-    back to, and `earlier` those that the step under way began with; `since` and `asked` are the ticks in which its
-    gateway was last heard of, and last asked; `term` names this opening; `seen_ts` is the largest commit_ts that was
-    applied here when its last step was done. It waits for locks since `waits_since` (-1: it does not) and had waited
-    for `waited` ticks before. `locks_rows`: a SELECT of it does. `stop` ends its evaluation in the helper process."""
+    """Holds the state of a transaction that this leader is executing."""
 
     __slots__ = (
         "age", "asked", "ddl", "deadline", "earlier", "finish", "floor", "fragments", "gateway", "held", "images",
-        "kept", "locks_rows", "number", "refusal", "rows", "seen_ts", "since", "state", "stop", "term", "told", "txn",
-        "waited", "waits_since",
+        "kept", "locks_rows", "number", "refusal", "rows", "seen_ts", "since", "state", "stop", "term", "txn",
+        "waited", "waits_since", "early_outcome",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, term: int = 0) -> None:
         self.txn = message.txn
-        self.age = message.age + message.txn
+        self.age = message.age + message.txn  # the id makes the age unique, whatever age the client sent
         self.gateway = message.gateway
         self.state = LOCKING
-        self.number = 0
-        self.term = term
-        self.held: Held | None = None
-        self.kept: dict[int, list[Image]] = NOTHING
-        self.earlier: Sequence[Image] = ()
+        self.number = 0  # the latest step of an interactive transaction
+        self.term = term  # identifies this opening of an interactive transaction
+        self.held: Held | None = None  # the answer to the latest step
+        self.kept: dict[int, list[Image]] = NOTHING  # the images after each step that a rollback may return to
+        self.earlier: Sequence[Image] = ()  # the images that the current step builds on
         self.begin(message, now)
         self.rows: list[ShardRows] = []
         self.images: list[Image] = []
         self.ddl: Ddl | None = None
-        self.floor = self.seen_ts = 0
-        self.told: bool | None = None
+        self.floor = 0  # the largest oracle value seen when the transaction went in flight
+        self.seen_ts = 0  # the largest applied commit_ts when its latest step ended
+        self.early_outcome: bool | None = None  # False if an abort arrived before it could take effect
         self.refusal: Refused | None = None
-        self.stop: Callable[[], None] | None = None
+        self.stop: Callable[[], None] | None = None  # cancels the evaluation in the helper process
 
     def begin(self, message: Execute, now: int) -> None:
-        """The whole of it, or its next step."""
+        """Starts a one-shot transaction, or the next step of an interactive one."""
         self.finish = message.finish
         self.fragments = message.fragments
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)
-        self.since = self.asked = now
-        self.waits_since, self.waited = -1, 0
+        self.since = self.asked = now  # the ticks when the gateway was last heard, and last asked
+        self.waits_since, self.waited = -1, 0  # the start of this lock wait (-1: none); the ticks of earlier ones
         self.deadline = now + max(1, message.timeout_ms // TICK_MS)
         if message.number:
             self.number, self.held = message.number, None
@@ -91,13 +83,13 @@ class Active:
     def waits(self, now: int) -> None:
         self.waits_since = now
 
-    def waits_no_more(self, now: int) -> None:
+    def stop_waiting(self, now: int) -> None:
         if self.waits_since >= 0:
             self.waited += now - self.waits_since
             self.waits_since = -1
 
     def move(self, state: int) -> None:
-        assert state in NEXT[self.state], f"from {STATE_NAMES[self.state]} to {STATE_NAMES[state]}"
+        assert state in NEXT[self.state], f"cannot move from {STATE_NAMES[self.state]} to {STATE_NAMES[state]}"
         self.state = state
         if self.stop is not None:
             self.stop()

@@ -1,40 +1,38 @@
-"""The steps of a transaction that its trace shows: who notes each one, when, and what its detail says.
+"""Names the steps in a transaction's trace, which `Host.note` and `Sender.note` record (nodes/reports/trace.py).
 
-A state machine notes them through `Host.note`, an attempt through `Sender.note`. A note decides nothing, promises
-nothing and may be lost: it is what a person reads afterwards (nodes/reports/trace.py keeps it).
-
-A detail is a plain value or a tuple of plain values in the order of DETAILS; an id is bytes until it is told.
+Notes are only for people to read. They affect no decision and may be lost. A detail is a plain value, or a tuple of
+plain values in the order of DETAILS. Ids stay bytes until they are reported.
 """
 
 from __future__ import annotations
 
-# At the gateway.
+# The gateway notes these steps.
 BEGUN = "begun"  # the attempt has its id
-SENT = "sent"  # an Execute left for a shard (again, if it comes twice)
-VOTED = "voted"  # a shard's yes came
-REFUSED = "refused"  # a shard's no came
-WOUNDED = "wounded"  # a shard tells that an older transaction waits for this one
-ASKED = "decision asked"  # all votes are in: the home is asked to commit
-DECIDED = "decided"  # the home's answer came
-HELD = "held"  # a step of an interactive transaction is done at a shard
-FINISHED = "finished"  # the word of the one shard that was the home came
-CONFIRMED = "confirmed"  # a shard's word that one that only read held its locks to the end
+SENT = "sent"  # an Execute was sent or resent to a shard
+VOTED = "voted"  # a shard voted yes
+REFUSED = "refused"  # a shard refused
+WOUNDED = "wounded"  # a shard reported that an older transaction waits for this one
+ASKED = "decision asked"  # all votes are in, and the home was asked to commit
+DECIDED = "decided"  # the home answered
+HELD = "held"  # a shard completed a step of an interactive transaction
+FINISHED = "finished"  # the only shard, which is the home, reported the commit
+CONFIRMED = "confirmed"  # a shard confirmed that a read-only transaction held its locks to the end
 ANSWERED = "answered"  # the client has its answer, or the gateway tries again under another id
 
-# At a shard's leader.
-ARRIVED = "arrived"  # its Execute came
+# A shard's leader notes these steps.
+ARRIVED = "arrived"  # its Execute arrived
 WAITS = "waits for a lock"
 EVALUATED = "evaluated"
 PREPARED = "prepared"  # its PrepareTxn is applied: this is the vote
-IN_DOUBT = "in doubt"  # prepared, and nobody told the outcome: it asks
-ENDED = "ended"  # its EndTxn is applied: rows are written, locks go
-COMMITTED = "committed"  # its CommitTxn is applied: the decision of a transaction of one shard
+IN_DOUBT = "in doubt"  # it is prepared and has no outcome, so the shard asks for one
+ENDED = "ended"  # its EndTxn is applied, which writes its rows and releases its locks
+COMMITTED = "committed"  # its CommitTxn is applied, which decides a one-shard transaction
 ABORTED = "aborted"  # its AbortTxn is applied
-RELEASED = "released"  # it only read: a quorum round has confirmed its locks, and they go without an entry
-TURNED_DOWN = "turned down"  # ended here without an entry
+RELEASED = "released"  # it only read, and released its locks after a quorum round, without an entry
+TURNED_DOWN = "turned down"  # it was aborted here without an entry
 
-# At the home, on each of its replicas.
-DECISION = "decision applied"  # the first DecideTxn of the id
+# Every replica of the home notes this step.
+DECISION = "decision applied"  # the first DecideTxn for the id is applied
 
 DETAILS: dict[str, tuple[str, ...]] = {
     BEGUN: ("attempt", "home"),

@@ -1,8 +1,8 @@
-"""What a shard's replica has applied since its store was written last: it is in memory and in the log.
+"""Buffers the changes that a shard's replica has applied but not yet written to its store (decision 008).
 
-*Invariant*: a statement that touches rows by full keys alone, none of them in `rows`, finds in the store what it would
-find if all this were written. For its planned locks name every row that it looks at, and the nodes above those
-(nodes/sql/binding.py), and who changed a row held X on it, or on a node above it.
+*Invariant*: a statement that uses only full keys, none of them in `rows`, gets the same result with or without a flush.
+Its planned locks name every row that it reads and all nodes above them (nodes/sql/binding.py), and a transaction that
+changed a row held X on one of those nodes.
 """
 
 from __future__ import annotations
@@ -18,19 +18,17 @@ MOST_IMAGES = 1_000
 
 
 class Unwritten:
-    """One local transaction's worth; `prepared` and `outcomes` are encoded, `ended` had been written as prepared."""
+    """`prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted."""
 
     __slots__ = ("_changes", "_images", "ended", "has_ddl", "members", "moves_marks", "outcomes", "prepared", "rows")
 
     def __init__(self) -> None:
         self.prepared: dict[bytes, bytes] = {}
         self.ended: list[bytes] = []
-        self.outcomes: dict[bytes, tuple[bytes, bool]] = {}  # and whether this shard is the home
+        self.outcomes: dict[bytes, tuple[bytes, bool]] = {}  # id -> (record, whether this shard is the home)
         self.members: Configuration | None = None
         self.rows: set[Node] = set()
-        self.has_ddl = (
-            False  # which tables there are is the engine's to know: it must be written before anything follows
-        )
+        self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
         self.moves_marks = False
         self._changes: list[tuple[Ddl | None, Sequence[Image], int]] = []
         self._images = 0
@@ -38,19 +36,19 @@ class Unwritten:
     def change(
         self, ddl: Ddl | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, int]], commit_ts: int
     ) -> None:
-        """A commit, that held these locks."""
+        """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
         self._images += len(images)
         self.rows.update([(table, key) for table, key, mode in locks if mode == X])
         self.has_ddl |= ddl is not None
 
     @property
-    def is_much(self) -> bool:
-        """More rows would hold up the loop."""
+    def is_full(self) -> bool:
+        """Returns whether writing even more rows at once would block the event loop too long."""
         return self._images >= MOST_IMAGES
 
     def concerns(self, fragments: Sequence[Fragment]) -> bool:
-        """May any of this be among what these look at? A snapshot looks at the marks, too."""
+        """Returns whether the fragments might read an unwritten change. Snapshots also read the marks."""
         if self.moves_marks:
             return True
         rows = self.rows
@@ -63,7 +61,7 @@ class Unwritten:
         return False
 
     def write(self, engine: Engine) -> None:
-        """Between `begin` and `commit`."""
+        """Writes the changes, between the engine's `begin` and `commit`."""
         engine.drop_prepared(self.ended)
         engine.put_prepared(self.prepared.items())
         for ddl, images, commit_ts in self._changes:

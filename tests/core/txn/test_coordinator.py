@@ -8,7 +8,7 @@ from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.oracle import TimestampReply, TimestampRequest, at_ms
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.coordinator import TELL_AGAIN_TICKS
+from nodes.core.txn.coordinator import RESEND_TICKS
 from nodes.core.txn.entries import DecideTxn, DoneTxns, ForgetDecisions, Reserve, encode
 from nodes.core.txn.messages import Acknowledge, AskFate, Decide, Decided, FateKnown, InDoubt, NotHome, Outcome
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED
@@ -126,14 +126,14 @@ def test_c04_who_was_not_told_is_told_until_it_acknowledges() -> None:
     """C04: s1 has the outcome, the old leader died before s2 had it."""
     home = committed().successor()
     home.receive(Acknowledge([TXN], "s1"))
-    home.pass_ticks(1 + 2 * TELL_AGAIN_TICKS)
+    home.pass_ticks(1 + 2 * RESEND_TICKS)
     assert [group for group, _ in home.host.to_leaders] == ["s2", "s2", "s2"]
     assert home.proposals == []
     home.receive(Acknowledge([TXN], "s2"))
     home.pass_ticks(1)
     assert home.apply() == [DoneTxns([TXN])]
     home.host.said(Outcome)
-    home.pass_ticks(2 * TELL_AGAIN_TICKS)
+    home.pass_ticks(2 * RESEND_TICKS)
     home.successor().pass_ticks(1)
     assert home.host.is_silent
 
@@ -149,7 +149,7 @@ def test_what_is_done_is_not_told_by_the_next_leader() -> None:
     home = committed()
     home.append(encode(DoneTxns([TXN])))
     home = home.successor()
-    home.pass_ticks(2 * TELL_AGAIN_TICKS)
+    home.pass_ticks(2 * RESEND_TICKS)
     assert home.host.is_silent
     assert fate(home) == [FateKnown(1, TXN, COMMITTED, 50, "")]
 
@@ -162,7 +162,7 @@ def test_a_second_decision_between_the_last_acknowledgement_and_done_has_nothing
     home.pass_ticks(1)
     assert home.apply() == [DoneTxns([TXN])]
     home.host.said(Outcome)
-    home.pass_ticks(2 * TELL_AGAIN_TICKS)
+    home.pass_ticks(2 * RESEND_TICKS)
     assert home.host.said(Outcome) == []
     assert home.proposals == []
 
@@ -206,7 +206,7 @@ def test_an_abort_needs_no_done() -> None:
     home.receive(IN_DOUBT)
     home.apply()
     home.host.said(Outcome)
-    home.pass_ticks(2 * TELL_AGAIN_TICKS)
+    home.pass_ticks(2 * RESEND_TICKS)
     assert (home.host.is_silent, home.proposals) == (True, [])
 
 

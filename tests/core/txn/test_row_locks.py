@@ -62,7 +62,7 @@ def answers(shard: ShardReplica) -> list[list[Any] | str]:
 
 def ended(shard: ShardReplica, txn: bytes) -> None:
     participant = shard.machine.leading.participant  # type: ignore[union-attr]
-    participant.on_abort_told(txn)
+    participant.on_gateway_abort(txn)
     participant.run()
 
 
