@@ -104,7 +104,7 @@ def test_the_bounds_that_the_pages_name_are_those_of_the_code() -> None:
         ("errors.md", r"of a result \(([\d,]+) on each shard"): sqlite_connection.RESULT_ROWS,
         ("errors.md", r"reads on one shard \(([\d,]+) MiB\)"): evaluated.MAX_BYTES >> 20,
         ("errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
-        ("sql.md", r"of a request together ([\d,]+)"): gateway.MAX_TEXT,
+        ("sql.md", r"of a request together have at most ([\d,]+)"): gateway.MAX_TEXT,
         ("sql.md", r"rows and ([\d,]+) MiB, on each shard"): sqlite_connection.RESULT_BYTES >> 20,
     }
     for (page, pattern), bound in bounds.items():
