@@ -17,7 +17,7 @@ from txstore.demo import victim
 from txstore.demo.accounts import START, windows
 from txstore.demo.gauge import Gauge
 from txstore.demo.proof import Books, Claim, judge
-from txstore.demo.traffic import Told
+from txstore.demo.traffic import Receipt
 from txstore.demo.victim import NoVictim
 from txstore.machine import up
 
@@ -26,8 +26,8 @@ MOVED = [Transfer(1, 1, 2, 5), Transfer(2, 2, 3, 1)]
 BALANCES = {1: START - 5, 2: START + 4, 3: START + 1}
 
 
-def told(transfer: Transfer, outcome: str = HAPPENED, code: str = "") -> Told:
-    return Told(transfer, outcome, "a key", 0.0, 1.0, code=code)
+def told(transfer: Transfer, outcome: str = HAPPENED, code: str = "") -> Receipt:
+    return Receipt(transfer, outcome, "a key", 0.0, 1.0, code=code)
 
 
 def broken(claims: list[Claim]) -> list[int]:
@@ -54,7 +54,7 @@ def test_books_that_agree_with_what_was_told_prove_it() -> None:
          "refused and there", "nobody asked", "no fate"],
 )  # fmt: skip
 def test_each_thing_that_is_wrong_breaks_its_claim(
-    balances: dict[int, int], ledger: list[Transfer], answers: list[Told], claims: list[int]
+    balances: dict[int, int], ledger: list[Transfer], answers: list[Receipt], claims: list[int]
 ) -> None:
     assert broken(judge(Books(balances, ledger, 1), ACCOUNTS, answers, 0)) == claims
 
@@ -69,7 +69,7 @@ def run_of(rates: list[int]) -> Gauge:
     gauge = Gauge(100.0)
     for second, rate in enumerate(rates):
         ends = [100.0 + second + place / rate for place in range(rate)]
-        gauge.add([Told(Transfer(1, 1, 2, 1), HAPPENED, "t", end - 0.01, end) for end in ends])
+        gauge.add([Receipt(Transfer(1, 1, 2, 1), HAPPENED, "t", end - 0.01, end) for end in ends])
     gauge.reach(100.0 + len(rates))
     return gauge
 

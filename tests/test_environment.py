@@ -66,7 +66,7 @@ def test_the_pool_is_optional(home):
         (f"postgres://django:{SECRET}@h:port/d", "cannot be read"),
         (f"postgres://django:{SECRET}@h:99999/d", "cannot be read"),
         (f"postgres://django:{SECRET}@[h/d", "cannot be read"),
-        ("postgres://h/d?pool=perhaps", "pool in DATABASE_URL is true or false"),
+        ("postgres://h/d?pool=perhaps", "pool in DATABASE_URL must be true or false"),
         ("postgres://h/d?pool=true&conn_max_age=60", "pool and conn_max_age"),
     ],
 )

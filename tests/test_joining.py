@@ -84,7 +84,7 @@ def test_up_starts_who_joined_and_leaves_out_who_was_removed(home: Home) -> None
     home.create_joining(5, "127.0.0.1:7105")
     (home.node_folder(4) / "data" / "removed").touch()
     (home.node_folder(2) / "data" / "removed").touch()
-    names = [program.name for program in up.programs(home, up.wish_from({}, home))]
+    names = [program.name for program in up.programs(home, up.options_from({}, home))]
     assert names == ["n1", "n3", "n5", "web", "worker", "beat"]
     assert home.node_addresses() == ["127.0.0.1:7101", "127.0.0.1:7103", "127.0.0.1:7105"]
 
@@ -100,8 +100,8 @@ def test_the_folder_of_a_removed_node_may_be_deleted_the_first_founders_too(home
     assert example["addresses_and_secret"]()[0] == "127.0.0.1:7102,127.0.0.1:7103"
     home.create(Shape(), FOUNDERS)
     assert not home.node_folder(1).exists()
-    assert [program.name for program in up.programs(home, up.wish_from({}, home))][:3] == ["n2", "n3", "web"]
-    with pytest.raises(HomeError, match="a number is given once"):
+    assert [program.name for program in up.programs(home, up.options_from({}, home))][:3] == ["n2", "n3", "web"]
+    with pytest.raises(HomeError, match="numbers are not reused"):
         home.create_joining(5, "127.0.0.1:7105")
     home.create_joining(6, "127.0.0.1:7106")
     assert config(home, 6)["nodes"] == {str(number): address for number, address in FOUNDERS.items()}
@@ -110,7 +110,7 @@ def test_the_folder_of_a_removed_node_may_be_deleted_the_first_founders_too(home
 def test_a_founder_whose_folder_is_lost_is_started_for_nobody_removed_it(home: Home) -> None:
     shutil.rmtree(home.node_folder(1))
     home.create(Shape(), FOUNDERS)
-    assert [program.name for program in up.programs(home, up.wish_from({}, home))][:3] == ["n1", "n2", "n3"]
+    assert [program.name for program in up.programs(home, up.options_from({}, home))][:3] == ["n1", "n2", "n3"]
 
 
 def test_founders_are_found_where_they_are_now_and_not_where_a_removed_one_knew_them(home: Home) -> None:
@@ -120,7 +120,7 @@ def test_founders_are_found_where_they_are_now_and_not_where_a_removed_one_knew_
 
 
 @pytest.mark.parametrize(
-    ("number", "words"), [(3, "from its founding"), (256, "a number from 4 to 255"), (5, "a number is given once")]
+    ("number", "words"), [(3, "is a founding node"), (256, "a number from 4 to 255"), (5, "numbers are not reused")]
 )
 def test_a_number_that_is_not_to_be_had_is_refused(home: Home, number: int, words: str) -> None:
     (home.node_folder(5) / "data").mkdir(parents=True)
@@ -188,8 +188,8 @@ def test_a_cluster_that_does_not_answer_is_no_hindrance(home: Home, cluster: Fak
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["n2"], "from its founding"),
-        (["four"], "is no node"),
+        (["n2"], "is a founding node"),
+        (["four"], "is not a node"),
         (["n4", "--port", "0"], "a port is a number"),
         (["n6"], "n6 was removed from this cluster"),
     ],

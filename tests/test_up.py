@@ -30,14 +30,14 @@ def made(home: Home, nodes: int = 3, shards: int = 6, replicas: int = 3) -> Home
 
 
 def test_the_defaults_are_three_nodes_six_shards_three_replicas(home):
-    wish = up.wish_from({}, home)
-    assert wish == up.Wish(Shape(3, 6, 3, "sqlite"), 8000, 7101, 1.0)
+    wish = up.options_from({}, home)
+    assert wish == up.Options(Shape(3, 6, 3, "sqlite"), 8000, 7101, 1.0)
     assert wish.addresses() == {1: "127.0.0.1:7101", 2: "127.0.0.1:7102", 3: "127.0.0.1:7103"}
 
 
 def test_never_leaves_nodes_down(home):
-    assert up.wish_from({"TXSTORE_RESTART_S": "never"}, home).restart_s is None
-    assert up.wish_from({"TXSTORE_RESTART_S": "0.5"}, home).restart_s == 0.5
+    assert up.options_from({"TXSTORE_RESTART_S": "never"}, home).restart_s is None
+    assert up.options_from({"TXSTORE_RESTART_S": "0.5"}, home).restart_s == 0.5
 
 
 @pytest.mark.parametrize(
@@ -60,16 +60,16 @@ def test_never_leaves_nodes_down(home):
 )
 def test_a_wrong_variable_is_named_and_nothing_is_made(home, name, text):
     with pytest.raises(HomeError, match=name):
-        up.wish_from({name: text}, home)
+        up.options_from({name: text}, home)
     assert not home.path.exists()
 
 
 def test_a_home_keeps_its_shape(home):
     made(home, nodes=1, shards=2, replicas=1)
-    assert up.wish_from({}, home).shape == Shape(1, 2, 1)
+    assert up.options_from({}, home).shape == Shape(1, 2, 1)
     for name, text in (("NODES", "3"), ("SHARDS", "6"), ("REPLICAS", "3")):
         with pytest.raises(HomeError, match=f"TXSTORE_{name} is {text}, but the home .* was made with"):
-            up.wish_from({f"TXSTORE_{name}": text}, home)
+            up.options_from({f"TXSTORE_{name}": text}, home)
 
 
 def test_a_new_home_has_secrets_that_nobody_else_reads_and_that_stay(home):
@@ -136,7 +136,7 @@ def test_a_damaged_home_is_refused_in_words(home):
     for text in ("nodes = ", "nodes = 3", "format = 2\nnodes = 3"):
         home.shape_file.write_text(text)
         with pytest.raises(HomeError, match=r"home\.toml"):
-            up.wish_from({}, home)
+            up.options_from({}, home)
 
 
 def test_a_second_up_names_the_first(home):
@@ -157,18 +157,18 @@ def test_a_taken_port_is_named(home, monkeypatch):
         port = taken.getsockname()[1]
         for name in ("TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT"):
             with pytest.raises(HomeError, match=f"{port} .*is taken .*{name}"):
-                up.refuse_ports(up.wish_from({name: str(port)}, home))
+                up.refuse_ports(up.options_from({name: str(port)}, home))
 
 
 def test_a_port_asked_for_twice_is_named(home):
-    with pytest.raises(HomeError, match="7102 is asked for twice"):
-        up.refuse_ports(up.wish_from({"TXSTORE_WEB_PORT": "7102"}, home))
+    with pytest.raises(HomeError, match="7102 is configured twice"):
+        up.refuse_ports(up.options_from({"TXSTORE_WEB_PORT": "7102"}, home))
 
 
 def test_the_welcome_is_said_once_and_can_be_pasted(home):
     said = io.StringIO()
     missing = ["3 of 10 groups have a leader", "9 of 10 groups have a leader", "", ""]
-    welcome = up.Welcome(home, up.wish_from({}, home), lambda: missing.pop(0), Steps(said))
+    welcome = up.Welcome(home, up.options_from({}, home), lambda: missing.pop(0), Steps(said))
     waits = [welcome.each_turn() for _ in range(4)]
     assert waits == [0.2, 0.2, 0.2, 3600.0]
     text = said.getvalue()
@@ -184,13 +184,13 @@ def test_what_is_missing_is_told_while_the_cluster_starts():
         port = silent.getsockname()[1]
         assert "does not answer" in up.missing(port, timeout_s=0.1)
         silent.listen()
-        assert "have not met" in up.missing(port, timeout_s=0.1)
+        assert "are not connected" in up.missing(port, timeout_s=0.1)
 
 
 @pytest.mark.parametrize(
     ("lines", "words"),
     [
-        (b"fail\tnot ready\nfail\tnode_answers\nunknown\tgroup_leader\n", "the nodes have not met yet"),
+        (b"fail\tnot ready\nfail\tnode_answers\nunknown\tgroup_leader\n", "the nodes are not connected yet"),
         (b"fail\tnot ready\nok\tnode_answers\nfail\tgroup_leader\n", "not every group has a leader yet"),
     ],
 )
@@ -256,4 +256,4 @@ def test_a_program_that_is_started_alone_is_told_of_its_nodes_and_secrets(tmp_pa
 @pytest.mark.parametrize("name", up.FOR_LONE_PROGRAMS)
 def test_up_refuses_what_is_meant_for_programs_that_are_started_alone(home, name):
     with pytest.raises(HomeError, match=name):
-        up.wish_from({name: "n1:7101"}, home)
+        up.options_from({name: "n1:7101"}, home)

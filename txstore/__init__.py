@@ -1,1 +1,1 @@
-"""The front: the Django project of txstore, its REST API, and what starts all of it on one machine."""
+"""This package holds txstore's Django project, its REST API, and the code that starts a cluster on one machine."""

@@ -1,6 +1,6 @@
-"""The command `txstore` of an installed txstore: `txstore up` starts a cluster, `txstore help` lists the others.
+"""Implements the command `txstore`: `txstore up` starts a cluster, and `txstore help` lists the other commands.
 
-They are the commands of this Django project, so they always run with its settings, whatever project the user works on.
+They always run with txstore's own Django settings, even inside the user's project.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def main() -> None:
 
 
 def run() -> None:
-    """Carry out the command line; exit 2, in words, if the settings or packages do not allow that."""
+    """Runs the command line. Prints a message and exits with 2 if a setting is wrong or a package is missing."""
     if sys.argv[1:] in (["version"], ["--version"]):  # Django would print its own
         sys.stdout.write(f"txstore {VERSION}\n")
         return

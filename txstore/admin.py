@@ -1,4 +1,4 @@
-"""The admin pages of the front: tokens, and Django's own users and groups in the theme."""
+"""Registers tokens, users, groups and the log of operations in the admin."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Groups(GroupAdmin, GuardedAdmin):
 
 @admin.register(Operation)
 class Operations(ReadOnlyAdmin):
-    """What operators did, newest first."""
+    """Lists the actions of operators, newest first."""
 
     list_display = (moment("at"), "by", "via", "what", "told", "words")
     list_filter = ("via", "outcome")

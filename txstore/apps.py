@@ -1,7 +1,7 @@
-"""What Django gets of txstore: another project its client, txstore's own web server all the rest.
+"""Defines two Django apps: the client for other projects, and the server for txstore's own project.
 
-`"txstore"` in INSTALLED_APPS means the client, for that is what another project writes: it brings no tables, no
-admin pages and no commands, and needs none of the web server's packages.
+`"txstore"` in INSTALLED_APPS selects the client. It adds no tables, admin pages or commands, and needs none of the
+server's packages.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ class ClientConfig(AppConfig):
 
 
 class ServerConfig(AppConfig):
-    """Only `txstore/settings.py` names it."""
+    """Only `txstore/settings.py` installs this app."""
 
     default = False
     name = "txstore"
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
-    """For `manage.py check`. No node is asked: a cluster that does not answer now is no fault of the settings."""
+    """Checks the settings for `manage.py check`. It contacts no node, because the cluster may simply be down."""
     try:
         cluster()
     except (ImproperlyConfigured, ImportError) as error:

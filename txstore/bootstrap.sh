@@ -1,14 +1,14 @@
 #!/bin/sh
-# What must be there before any Python of this project can run.
+# Installs what this project needs before its Python code can run.
 #
 #   bootstrap.sh python            name a missing Python or venv, change nothing
 #   bootstrap.sh venv              the above, then .venv with what requirements.txt pins
-#   bootstrap.sh packages NAME...  the Debian packages that the tests need: installed by root, named for anybody else
+#   bootstrap.sh packages NAME...  install the tests' Debian packages as root, or list the missing ones
 #
-# SYSTEM_PYTHON, the distribution's, is taken if it will do, else the first on the PATH that does. A distribution builds
-# its Python with profile-guided optimization, which one that was built on the machine mostly lacks: a tenth of the speed.
+# The script prefers SYSTEM_PYTHON, and otherwise takes the first suitable Python on the PATH. A distribution builds
+# its Python with profile-guided optimization, which makes it a tenth faster than most local builds.
 #
-# Exit 2: something is missing, and the line that brings it was printed; nothing was changed.
+# If something is missing, the script prints the command that installs it, changes nothing, and exits with 2.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -18,7 +18,7 @@ needs() {
     exit 2
 }
 
-# The first Python that runs all of these lines.
+# Prints the first Python that can run all of these lines.
 find_python() {
     for name in "${SYSTEM_PYTHON:-/usr/bin/python3}" python3 python3.14 python3.13 python3.12 python3.11; do
         fits=yes

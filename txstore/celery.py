@@ -1,7 +1,6 @@
-"""The Celery app of worker and beat. What runs is in the `tasks.py` of `monitoring` and `txstore.operations`;
-the admin says how often.
+"""Defines the Celery app. The tasks are in `monitoring` and `txstore.operations`, and the admin sets their intervals.
 
-Both wait for Django's database to be migrated, whoever does that: so the order in which programs start is free.
+The worker and beat wait until Django's database is migrated, so the programs can start in any order.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from celery import Celery
 from celery.signals import worker_init
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
-# Django's checks load every view and form: `manage.py` makes them, and here that memory would be kept for nothing.
+# Django's checks would load every view and form, which wastes memory here. `manage.py` runs them.
 os.environ.setdefault("CELERY_SKIP_CHECKS", "1")
 
 app = Celery("txstore")
@@ -23,7 +22,7 @@ app.autodiscover_tasks(["monitoring", "txstore.operations"])
 
 @worker_init.connect
 def wait_for_database(**_: Any) -> None:
-    """Django is set up by now, which that module needs."""
+    """Waits for the migrations. The import is local because it needs Django to be set up."""
     from txstore.machine.database import wait_until_migrated
 
     wait_until_migrated()

@@ -1,4 +1,4 @@
-"""The permissions that the store knows, so that Django's users and groups can hold them, and what operators did."""
+"""Defines the store's permissions, the log of operations, and the orders that wait for the worker."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ READ, WRITE, OPERATE = "txstore.read", "txstore.write", "txstore.operate"
 
 
 class Store(models.Model):
-    """What the permissions are for; no table. Groups `readers`, `writers` and `operators` come with the migrations;
-    superusers have all."""
+    """Carries the permissions, and has no table. Migrations create the groups `readers`, `writers` and `operators`."""
 
     class Meta:
         managed = False
@@ -22,7 +21,7 @@ class Store(models.Model):
 
 
 class Operation(models.Model):
-    """One thing that somebody had the cluster do; written before it is asked for (txstore/operations/audit.py)."""
+    """Logs one action of an operator. txstore/operations/audit.py writes the row before it asks the cluster."""
 
     VIA = [(via, via) for via in ("command", "REST", "admin")]
 

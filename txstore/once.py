@@ -1,7 +1,7 @@
-"""`functools.cache` for values that threads share.
+"""Provides a thread-safe `functools.cache`.
 
-Two threads may ask for the same value at the first use. drf-spectacular and markdown-it set up tables of their own
-then, and fail or answer wrongly while another thread is still filling them. So only one call at a time makes a value.
+drf-spectacular and markdown-it fill internal tables at their first use, and misbehave if another thread calls them
+meanwhile. So only one thread at a time may compute a value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Value = TypeVar("Value")
 
 
 def once(make: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
-    """`make`, called once for each set of arguments, and never by two threads at once."""
+    """Wraps `make`, so that it runs once for each set of arguments, and never in two threads at once."""
     lock, cached = threading.Lock(), functools.cache(make)
 
     @functools.wraps(make)

@@ -1,7 +1,6 @@
-"""Django's settings. What differs between machines comes from the home (`txstore/config/home.py`) and the environment.
+"""Django's settings. Machine-specific values come from the home (`txstore/config/home.py`) and the environment.
 
-The database holds Django's own tables only (users, sessions, what the watch found); the store is reached through
-`nodes.client`. SQLite's file keeps its rollback journal: no WAL, because several processes open it.
+Django's database holds only users, sessions and monitoring data. The store is reached through `nodes.client`.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ PROXIES = environment.proxies(os.environ)
 ALLOWED_HOSTS = os.environ.get("TXSTORE_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]").split(",")
 
 INSTALLED_APPS = [
-    "unfold",  # the admin's theme: before the admin
-    "django.contrib.admin.apps.SimpleAdminConfig",  # urls.py loads the pages: worker and beat do without them
+    "unfold",  # the theme must come before the admin
+    "django.contrib.admin.apps.SimpleAdminConfig",  # urls.py loads the pages, so Celery does not
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",
@@ -52,10 +51,10 @@ MIDDLEWARE = [
     "whitenoise.middleware.WhiteNoiseMiddleware",
     "txstore.web.middleware.Sessions",
     "django.middleware.common.CommonMiddleware",
-    "txstore.web.middleware.Forgeries",
+    "txstore.web.middleware.Csrf",
     "txstore.web.middleware.Users",
     "txstore.web.middleware.Messages",
-    "txstore.web.middleware.Queries",
+    "txstore.web.middleware.BadQueries",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
 ]
 
@@ -93,22 +92,22 @@ USE_TZ = True
 # Static files are served out of the installed packages: nothing has to be collected before the first start.
 STATIC_URL = "static/"
 WHITENOISE_USE_FINDERS = True
-STATICFILES_DIRS = [PROJECT / "txstore" / "vendor"]  # goes before the files of the same names in packages
+STATICFILES_DIRS = [PROJECT / "txstore" / "vendor"]  # overrides files of the same name in packages
 
 CONTENT_SECURITY_POLICY = headers.POLICY
 
-# The most that a request may carry (docs/operations.md). The API's parser says the same in problem+json.
+# This limits the size of a request's body (docs/operations.md).
 MAX_BODY_BYTES = 4 * 1024 * 1024
 DATA_UPLOAD_MAX_MEMORY_SIZE = MAX_BODY_BYTES
 
 WEB_LIMITS = limits_from(os.environ)
 
-# The watch: how it reaches the cluster and registered databases, and where it tells of flips ("" for nowhere).
+# The monitoring app reaches the cluster, the registered databases and the webhook through these settings.
 STORE_CLIENT = "txstore.store.cluster"
 DATABASE_CONDITIONS = "txstore.databases.condition.conditions"
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
 
-# What beat sends has no result, and its intervals are rows of the admin.
+# Tasks store no results, and the admin sets their intervals.
 _broker = environment.broker(ENVIRONMENT, HOME)
 CELERY_BROKER_URL = _broker["url"]
 CELERY_BROKER_TRANSPORT = _broker.get("transport")
@@ -121,8 +120,7 @@ CELERY_TASK_IGNORE_RESULT = True
 CELERY_RESULT_EXPIRES = None
 CELERY_WORKER_REDIRECT_STDOUTS = False
 
-# A request that fails by its own fault, or is told to come back later, is no event of the server: only what has a
-# trace is logged. A foreign Host header is refused without one.
+# Only failures with a traceback are logged. A wrong or throttled request is not a problem of the server.
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
@@ -133,7 +131,7 @@ LOGGING = {
     "handlers": {"console": {"class": "logging.StreamHandler", "formatter": "line"}},
     "loggers": {
         "django.request": {"filters": ["has_trace"], "level": "ERROR"},
-        "django.security": {"level": "CRITICAL"},  # a 400, with a trace: what strangers send is no fault of ours
+        "django.security": {"level": "CRITICAL"},  # Django would log a traceback for a stranger's bad request
         "django.security.csrf": {"level": "WARNING"},
     },
     "root": {"handlers": ["console"], "level": "WARNING"},

@@ -1,7 +1,6 @@
-"""The client of this process. It is made at the first use: after the web server has forked its workers; and anew when
-the home has other nodes, for some joined or were removed.
+"""Keeps this process's client. It is created at the first use, and replaced when nodes join or leave the home.
 
-*Invariant*: a client that was handed out stays open for at least LOOK_EVERY_S after another one took its place.
+*Invariant*: a replaced client stays open for at least LOOK_EVERY_S.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ if TYPE_CHECKING:  # programs without Django's apps use this module, too
     from django.contrib.auth.base_user import AbstractBaseUser
 
 LOOK_EVERY_S = 5.0
-CONNECTIONS = 128  # of each node: more than the web server has threads, so that they do not wait for each other here
+CONNECTIONS = 128  # per node; this exceeds the web server's threads, so they never wait for a connection
 
 _lock = threading.Lock()
 _cluster: Cluster | None = None
@@ -31,7 +30,7 @@ _look_again_at = 0.0
 
 
 def cluster() -> Cluster:
-    """The client of the home's cluster; Unavailable while the home has none."""
+    """Returns the client of the home's cluster. Raises Unavailable if the home has no cluster yet."""
     if _cluster is None or time.monotonic() >= _look_again_at:
         with _lock:
             if _cluster is None or time.monotonic() >= _look_again_at:
@@ -42,22 +41,21 @@ def cluster() -> Cluster:
 
 
 def on_behalf_of(user: AbstractBaseUser) -> Cluster:
-    """The same client, which asks for a user of Django's: what is begun through it belongs to that user."""
+    """Returns a client whose transactions belong to this Django user."""
     return cluster().on_behalf_of(user.pk)
 
 
 def operators() -> Cluster:
-    """A new client with the credential of operators, for one order: whoever takes it closes it. Unavailable where that
-    credential is not to be had."""
+    """Returns a new operator's client, which the caller must close. Raises Unavailable without the credential."""
     home = settings.HOME
     try:
         return Cluster.connect(",".join(home.node_addresses()), secret=home.operator_secret_file, is_operator=True)
     except (HomeError, OSError, ValueError) as error:
-        raise Unavailable(f"operators' orders cannot be given from here, so nothing was done: {error}") from error
+        raise Unavailable(f"this program cannot connect as an operator, so nothing was done: {error}") from error
 
 
 def _look() -> None:
-    """What cannot be read now leaves the client as it is."""
+    """Replaces the client if the nodes' addresses have changed. It keeps the client if the home is unreadable."""
     global _cluster, _former, _addresses, _look_again_at
     addresses = _addresses
     with suppress(HomeError, OSError):

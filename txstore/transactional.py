@@ -1,19 +1,18 @@
-"""Interactive transactions for views and services: a decorator, whose function is run again, and a block.
+"""Runs a function or a block in an interactive transaction.
 
     @transactional                          # or @transactional(timeout=3.0)
     def take_back(order_id):
         txn = current()
         …
 
-The decorated function runs in a transaction of its own, which is committed when it returns and rolled back when it
-raises; while the transaction is lost to another one, or its node is gone, the function is called again, after a random
-pause, until the time is up (`Cluster.run`). Inside of another one it joins that: it runs from a savepoint on, to which
-its exception goes back, and only the outermost function is called again. A block, `with transactional() as txn:`, joins
-in the same way, but cannot be run again: what was lost is raised.
+The transaction commits when the function returns, and rolls back when it raises. After a conflict or the loss of its
+node, the function runs again until the time is up (`Cluster.run`). A nested call joins the outer transaction behind a
+savepoint, and only the outermost function is retried. A block, `with transactional() as txn:`, nests in the same way,
+but raises a conflict instead of retrying.
 
-*Invariants*: what an inner function that raised has done is never committed: if it could not be undone, the outermost
-one fails. A commit whose outcome is not known is settled by its fate, and is never followed by another run.
-*Left out*: coroutine functions, which have `nodes.client.aio`.
+*Invariants*: the work of a nested function that raised is never committed. If it cannot be undone, the outermost
+function fails. A commit with an unknown outcome is looked up, and never blindly repeated.
+*Left out*: coroutine functions, which use `nodes.client.aio`.
 """
 
 from __future__ import annotations
@@ -34,18 +33,18 @@ logger = logging.getLogger(__name__)
 P = ParamSpec("P")
 T = TypeVar("T")
 
-SAVEPOINT = "joined_{}"  # by how deep it is
+SAVEPOINT = "joined_{}"  # numbered by nesting depth
 
 
 class Scope:
-    """The transaction that is open in this thread, or task. Without one, it is begun when somebody first asks for it,
-    and whoever made the scope has to end it."""
+    """Holds the transaction of this thread or task. If none is given, one begins at the first use of `txn`, and the
+    creator of the scope must end it."""
 
     def __init__(self, txn: Transaction | None = None) -> None:
         self._txn = txn
         self.depth = 0
-        self.after: list[Callable[[], object]] = []  # to be called when it is committed
-        self.spoilt: BaseException | None = None  # why something could not be undone
+        self.after: list[Callable[[], object]] = []  # these run after the commit
+        self.rollback_error: BaseException | None = None  # the error that prevented a rollback to a savepoint
 
     @property
     def has_begun(self) -> bool:
@@ -60,7 +59,7 @@ class Scope:
         return self._txn
 
     def forget(self) -> None:
-        """Undo all. That the rollback fails says nothing: what nobody commits is rolled back when it has been idle."""
+        """Rolls everything back. A failure is harmless, because the node rolls an idle transaction back itself."""
         txn, self._txn = self._txn, None
         if txn is not None:
             with suppress(StoreError):
@@ -71,18 +70,18 @@ _scope: ContextVar[Scope | None] = ContextVar("txstore.transactional", default=N
 
 
 def current() -> Transaction:
-    """The transaction of the innermost decorated function or block; RuntimeError outside of one."""
+    """Returns the current transaction. Raises RuntimeError outside of a decorated function or block."""
     return _here("current").txn
 
 
 def on_commit(then: Callable[[], object]) -> None:
-    """Call `then()` when the outermost transaction is committed, and not at all if what registers it here is undone:
-    for mails, tasks and whatever else cannot be rolled back. RuntimeError outside of a transaction."""
+    """Calls `then()` after the outermost transaction commits, unless the current part is rolled back. Use it for mails,
+    tasks and other effects that cannot be undone. Raises RuntimeError outside of a transaction."""
     _here("on_commit").after.append(then)
 
 
 def is_within() -> bool:
-    """Does this run in a transaction of the store?"""
+    """Returns whether the caller runs in a transaction of the store."""
     return _scope.get() is not None
 
 
@@ -104,15 +103,15 @@ def transactional(function: None = None, /, *, timeout: float | None = None) -> 
 def transactional(
     function: Callable[P, T] | None = None, /, *, timeout: float | None = None
 ) -> Callable[P, T] | Transactional:
-    """A decorator, with or without arguments, and a context manager. `timeout`: seconds for all runs of the function
-    together, or for each call in a block; of the client if it is not given. Who joins has the time of
-    who is outermost."""
+    """Works as a decorator, with or without arguments, and as a context manager. `timeout` is in seconds, and covers
+    all runs of a function together, or each call in a block. It defaults to the client's. A nested use gets the
+    time-out of the outermost one."""
     made = Transactional(timeout)
     return made if function is None else made(function)
 
 
 class Transactional(Blocks[Transaction]):
-    """What `transactional(timeout=…)` gives."""
+    """`transactional(timeout=…)` returns this object."""
 
     def __init__(self, timeout: float | None) -> None:
         self._timeout = timeout
@@ -129,7 +128,7 @@ class Transactional(Blocks[Transaction]):
 
 
 def _run(function: Callable[[], T], timeout: float | None) -> T:
-    """In a new transaction, again while that helps."""
+    """Runs the function in a new transaction, and retries it after retryable errors."""
     scope: Scope | None = None
 
     def once(txn: Transaction) -> T:
@@ -146,7 +145,7 @@ def _run(function: Callable[[], T], timeout: float | None) -> T:
 
 @contextmanager
 def _begun(timeout: float | None) -> Iterator[Transaction]:
-    """A transaction for one block."""
+    """Runs a block in a new transaction."""
     with cluster().transaction(timeout) as txn:
         scope = Scope(txn)
         with entered(scope):
@@ -161,15 +160,15 @@ def entered(scope: Scope) -> Iterator[None]:
         yield
     finally:
         _scope.reset(token)
-    if scope.spoilt is not None:
-        raise scope.spoilt
+    if scope.rollback_error is not None:
+        raise scope.rollback_error
 
 
 @contextmanager
 def _joined(scope: Scope) -> Iterator[Transaction]:
-    """From a savepoint on, to which an exception goes back."""
+    """Runs a nested block behind a savepoint, and rolls back to it after an exception."""
     name, registered = SAVEPOINT.format(scope.depth + 1), len(scope.after)
-    scope.txn.savepoint(name)  # where that is refused, one of the same name may be there that was made before
+    scope.txn.savepoint(name)  # stays outside `try`, which could roll back to an older savepoint of this name
     scope.depth += 1
     try:
         yield scope.txn
@@ -183,7 +182,7 @@ def _joined(scope: Scope) -> Iterator[Transaction]:
 
 @contextmanager
 def part_of(scope: Scope) -> Iterator[None]:
-    """What the block does in the store is undone if it raises. Nothing is begun for a block that does nothing there."""
+    """Undoes the block's work in the store if it raises. No transaction begins unless the block uses the store."""
     if scope.has_begun:
         with _joined(scope):
             yield
@@ -198,16 +197,16 @@ def part_of(scope: Scope) -> Iterator[None]:
 
 
 def _undo(scope: Scope, name: str) -> None:
-    """The exception on its way says more than that it could not be done; but then nothing may be committed."""
+    """Rolls back to the savepoint. If that fails, the original exception propagates and the scope cannot commit."""
     try:
         scope.txn.rollback_to(name)
     except StoreError as error:
-        scope.spoilt = scope.spoilt or error
+        scope.rollback_error = scope.rollback_error or error
 
 
 def follow(scope: Scope) -> None:
-    """All of them; then the first failure is raised. It says nothing of the transaction, which is committed; so an
-    error of the store, which may say that something did not happen, is told as the cause of another one."""
+    """Runs all `on_commit` functions, and then raises the first failure. It wraps a StoreError in a RuntimeError,
+    because "did not happen" must not be mistaken for the outcome of the committed transaction."""
     failures = []
     for then in scope.after:
         try:
@@ -215,7 +214,7 @@ def follow(scope: Scope) -> None:
         except Exception as error:
             failures.append(error)
     for another in failures[1:]:
-        logger.error("what was to follow a commit failed, too", exc_info=another)
+        logger.error("another on_commit function failed too", exc_info=another)
     if failures and isinstance(failures[0], StoreError):
         raise RuntimeError(f"the transaction is committed; what was to follow failed: {failures[0]}") from failures[0]
     if failures:

@@ -1,4 +1,4 @@
-"""Every address of the web server. Whatever else begins with /api/ is answered in problem+json, too."""
+"""Lists every address of the web server. Unknown paths below /api/ get a 404 in problem+json."""
 
 from __future__ import annotations
 

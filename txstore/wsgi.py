@@ -1,4 +1,4 @@
-"""What the web server runs; the Celery app with it, for the admin lists and starts its tasks."""
+"""Exposes the WSGI application. It loads the Celery app too, because the admin lists and starts tasks."""
 
 from __future__ import annotations
 

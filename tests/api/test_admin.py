@@ -48,14 +48,14 @@ def test_a_token_is_made_told_once_and_revoked(admin_pages: Any, client: Any, cl
 @pytest.mark.parametrize(
     ("end", "words"),
     [
-        (timedelta(hours=-1), "This date lies in the past."),
-        (timedelta(days=400), "A token ends at most 366 days from now."),
+        (timedelta(hours=-1), "This date is in the past."),
+        (timedelta(days=400), "A token must expire at most 366 days from now."),
     ],
 )
 def test_a_token_without_a_near_end_is_not_made(admin_pages: Any, end: timedelta, words: str) -> None:
     page = make(admin_pages, User.objects.create_user("bob"), end)
     assert page.status_code == 200
-    assert re.findall(r"This date [^<]*|A token ends [^<]*", page.content.decode()) == [words]
+    assert re.findall(r"This date [^<]*|A token must [^<]*", page.content.decode()) == [words]
     assert not AuthToken.objects.exists()
 
 

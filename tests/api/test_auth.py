@@ -21,7 +21,7 @@ from knox.models import AuthToken
 from tests.api.conftest import TOKEN, FakeCluster
 from tests.api.test_errors import check_problem
 from txstore.api import auth
-from txstore.config.home import write_whole
+from txstore.config.home import write_atomically
 
 ANY = "/api/v1/tokens"
 
@@ -112,7 +112,7 @@ def test_a_token_in_use_is_asked_for_again_before_it_is_forgotten(
     """By another thread, so that no request waits for the database."""
     assert ask(client, bob).status_code == 200
     asked: SimpleQueue[threading.Thread] = SimpleQueue()
-    monkeypatch.setattr(auth, "_asked", lambda *_: asked.put(threading.current_thread()))
+    monkeypatch.setattr(auth, "_look_up", lambda *_: asked.put(threading.current_thread()))
     assert ask(client, bob).status_code == 200
     clock(auth.ASKED_AGAIN_S + 0.1)
     assert ask(client, bob).status_code == 200
@@ -175,7 +175,7 @@ def test_the_homes_token_is_the_admins_and_does_not_expire(client: Any, cluster:
 
 def test_a_rotated_token_counts_at_once(client: Any, cluster: FakeCluster, home: Path) -> None:
     assert ask(client, TOKEN).status_code == 200
-    write_whole(home / "api-token", "the-next-token-of-it")
+    write_atomically(home / "api-token", "the-next-token-of-it")
     check_problem(ask(client, TOKEN), 401, "unauthenticated")
     assert ask(client, "the-next-token-of-it").status_code == 200
 

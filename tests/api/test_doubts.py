@@ -98,7 +98,7 @@ def test_databases_that_have_not_committed_are_listed_with_what_to_do(operator: 
     cluster.answers["query"] = late(26)
     answer = operator.get(DATABASES)
     text = text_of(answer)
-    for words in ("billing0 waits for 60 s", "start it", "manage.py settle_prepared", "There are more"):
+    for words in ("billing0 waits for 60 s", "start it", "manage.py settle_prepared", "Newer entries are not shown"):
         assert words in text, words
     assert "billing25" not in text
     assert f"/admin/transactions/{KEY}/" in answer.content.decode()
@@ -135,12 +135,12 @@ def test_who_is_no_operator_sees_the_page_and_resolves_nothing(client: Any, clus
 
 def test_resolving_is_asked_once_more_and_is_the_fence(operator: Any, cluster: FakeCluster) -> None:
     text = text_of(operator.get(RESOLVE))
-    assert "Its home, c1, is asked for the decision" in text
-    assert "c1 decides abort, through its log" in text
+    assert "home group, c1, for its decision" in text
+    assert "c1 decides abort. The transaction can then never commit" in text
     assert cluster.asked == []
     answer = operator.post(RESOLVE, follow=True)
     assert answer.redirect_chain == [(PAGE, 302)]
-    assert f"{TXN} is aborted: its shards are told." in text_of(answer)
+    assert f"{TXN} is aborted: its shards are being notified." in text_of(answer)
     assert cluster.asked[0] == ("fence", TXN)
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome, row.words) == (

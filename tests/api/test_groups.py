@@ -78,8 +78,8 @@ def test_the_page_offers_the_other_nodes(client: Any, cluster: FakeCluster) -> N
     client.force_login(user("operators", is_staff=True))
     page = client.get("/admin/cluster/groups/s0/").content.decode()
     assert "n1, its preferred leader, leads it now" in page
-    assert "Have n2 lead s0" in page
-    assert "Have n1 lead s0" not in page
+    assert "Make n2 the leader of s0" in page
+    assert "Make n1 the leader of s0" not in page
 
 
 def test_a_choice_on_the_page_is_carried_out_and_logged(client: Any, cluster: FakeCluster) -> None:

@@ -48,10 +48,10 @@ def test_a_node_is_let_in_and_waited_for_until_it_serves(cluster: FakeCluster) -
     cluster.answers["status"] = turns
     printed = run("add-node", "n4")
     assert printed.splitlines() == [
-        "n4 is let in, and has not been told yet",
+        "n4 was added, but does not know it yet",
         "n4 does not answer",
-        "n4 takes over the catalog",
-        "n4 is a member and serves. It takes over replicas that are missing, or of a node that leaves.",
+        "n4 is copying the catalog",
+        "n4 is a member and serves. It takes over missing replicas and those of leaving nodes.",
     ]
     assert cluster.asked[0] == ("add_node", 4)
     logged = Operation.objects.get()
@@ -61,9 +61,9 @@ def test_a_node_is_let_in_and_waited_for_until_it_serves(cluster: FakeCluster) -
 @pytest.mark.parametrize(
     ("order", "asked", "first"),
     [
-        (["remove-node", "n2"], ("remove_node", (2, False)), "n2 leaves, whoever has room takes its place."),
+        (["remove-node", "n2"], ("remove_node", (2, False)), "n2 leaves, any node with room takes its place."),
         (["remove-node", "2", "--fewer-replicas"], ("remove_node", (2, True)),
-         "n2 leaves, whoever has room takes its place."),
+         "n2 leaves, any node with room takes its place."),
         (["replace-node", "n2", "n4"], ("replace_node", (2, 4)), "n2 leaves, n4 takes its place."),
     ],
 )  # fmt: skip
@@ -77,7 +77,7 @@ def test_a_node_that_leaves_is_waited_for_until_it_is_gone(
         first,
         "n2 is still in 1 of 2 groups: s0",
         "no node answers",
-        "n2 holds no replica any more, and is struck off",
+        "n2 holds no replica any more, and is being removed",
         "n2 is gone. Its process, if it runs, ends by itself; its data can be deleted.",
     ]
     assert cluster.asked[0] == asked
@@ -98,7 +98,7 @@ def test_what_is_gone_is_not_waited_for(cluster: FakeCluster) -> None:
 
 def test_when_its_time_is_up_it_says_that_the_cluster_goes_on(cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
-    with pytest.raises(CommandError, match=r"Not done after 0.01 s: n2 is still in .* goes on by itself"):
+    with pytest.raises(CommandError, match=r"Not done after 0.01 s: n2 is still in .* continues by itself"):
         run("remove-node", "n2", "--timeout", "0.01")
 
 
@@ -107,7 +107,7 @@ def test_ctrl_c_stops_the_waiting_alone_and_says_so(cluster: FakeCluster, monkey
         raise KeyboardInterrupt
 
     monkeypatch.setattr(cluster, "status", interrupt)
-    with pytest.raises(CommandError, match=r"cluster members` shows how far") as stopped:
+    with pytest.raises(CommandError, match=r"cluster members` shows the progress") as stopped:
         run("replace-node", "n2", "n4")
     assert stopped.value.returncode == progress.INTERRUPTED
 

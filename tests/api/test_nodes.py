@@ -145,16 +145,16 @@ def test_the_page_shows_who_is_there_who_waits_and_how_far_who_leaves_is(client:
         "It still has a replica of s0.",
         "leaving, n4 takes its place",
         "n5 asks to be let in 127.0.0.1:7105",
-        "Let n5 in",
-        "Have n1 leave",
+        "Add n5",
+        "Remove n1",
         "Removed for good: n3.",
     ):
         assert words in shown, words
-    assert "Have n2 leave" not in shown  # it is leaving already
+    assert "Remove n2" not in shown  # it is leaving already
     assert f'hx-get="{PAGE}live/"' in page.content.decode()
     part = text_of(client.get(f"{PAGE}live/"))
     assert "1 of 2 groups are done" in part
-    assert "Let n5 in" not in part
+    assert "Add n5" not in part
 
 
 def test_a_page_on_which_nothing_changes_does_not_refresh_itself(client: Any, cluster: FakeCluster) -> None:
@@ -167,8 +167,8 @@ def test_who_may_not_operate_sees_the_nodes_and_gives_no_orders(client: Any, clu
     client.force_login(user("readers", is_staff=True))
     shown = text_of(client.get(PAGE))
     assert "n5 asks to be let in" in shown
-    assert "Let n5 in" not in shown
-    assert "Have n1 leave" not in shown
+    assert "Add n5" not in shown
+    assert "Remove n1" not in shown
     cluster.asked.clear()
     assert client.post(f"{PAGE}5/add/").status_code == 403
     for method in (client.get, client.post):
@@ -188,10 +188,10 @@ def test_the_second_page_says_what_will_happen(client: Any, cluster: FakeCluster
     cluster.answers["status"] = changing()
     client.force_login(user("operators", is_staff=True))
     shown = text_of(client.get(f"{PAGE}1/leave/?successor="))
-    for words in ("n1 leaves the cluster for good", "Whoever has room takes its place in 2 groups", "Remove n1"):
+    for words in ("n1 leaves the cluster for good", "Any node with room takes its place in 2 groups", "Remove n1"):
         assert words in shown
     shown = text_of(client.get(f"{PAGE}1/leave/?successor=2"))
-    for words in ("n2 takes its place", "n2 is not reached now", "Replace n1 by n2"):
+    for words in ("n2 takes its place", "n2 is not reached now", "Replace n1 with n2"):
         assert words in shown
     assert not Operation.objects.exists()
 
@@ -200,9 +200,10 @@ def test_the_second_page_says_what_will_happen(client: Any, cluster: FakeCluster
     ("path", "body", "asked", "logged", "words"),
     [
         ("5/add/", {}, ("add_node", 5), "add-node n5", "n5 is let in."),
-        ("2/leave/", {}, ("remove_node", (2, False)), "remove-node n2", "n2 leaves, whoever has room takes its place."),
+        ("2/leave/", {}, ("remove_node", (2, False)), "remove-node n2",
+         "n2 leaves, any node with room takes its place."),
         ("2/leave/", {"fewer": "on"}, ("remove_node", (2, True)), "remove-node n2 --fewer-replicas",
-         "n2 leaves, whoever has room takes its place."),
+         "n2 leaves, any node with room takes its place."),
         ("2/leave/", {"successor": "4"}, ("replace_node", (2, 4)), "replace-node n2 n4",
          "n2 leaves, n4 takes its place."),
     ],
@@ -240,5 +241,5 @@ def test_who_is_not_there_cannot_leave(client: Any, cluster: FakeCluster, path: 
 def test_the_page_of_a_group_shows_who_learns(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     client.force_login(user("operators", is_staff=True))
-    assert "n4 learns what the group holds" in text_of(client.get("/admin/cluster/groups/s0/"))
+    assert "n4 is copying the group" in text_of(client.get("/admin/cluster/groups/s0/"))
     assert "learn" not in text_of(client.get("/admin/cluster/groups/c1/"))

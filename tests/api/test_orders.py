@@ -64,7 +64,7 @@ def test_of_an_order_that_is_under_way_when_the_time_is_up_nobody_says_that_it_w
 ) -> None:
     begin = Order.objects.filter
     monkeypatch.setattr(carry_out, "apply_async", lambda args, retry: begin(pk=args[0]).update(state=Order.BEGUN))
-    with pytest.raises(OutcomeUnknown, match="has begun"):
+    with pytest.raises(OutcomeUnknown, match="began this order"):
         give()
 
 
@@ -90,5 +90,5 @@ def test_the_worker_itself_asks_who_may_order_what(cluster: FakeCluster, by: str
 
 def test_a_user_who_may_operate_no_more_is_refused(cluster: FakeCluster, olga: User) -> None:
     olga.groups.clear()
-    with pytest.raises(Forbidden, match="olga may not order this"):
+    with pytest.raises(Forbidden, match="olga may not do this"):
         give()

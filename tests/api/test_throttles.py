@@ -96,7 +96,7 @@ def test_a_cache_that_fails_limits_nobody(
     monkeypatch.setattr(CallerThrottle, "cache", Broken())
     with caplog.at_level(logging.WARNING):
         assert statuses(api, 5) == [200] * 5
-    assert "nobody is limited: no Redis" in caplog.text
+    assert "no rate is limited: no Redis" in caplog.text
 
 
 def test_rates_are_set_by_the_environment() -> None:

@@ -131,7 +131,7 @@ def _resolve(window: Window, found: Transaction, words: str, outcome: str) -> No
     page = window.page
     window.open(PAGE)
     page.get_by_role("link", name=f"Resolve {found.id}").click()
-    expect(page.get_by_text("c1 decides abort, through its log")).to_be_visible()
+    expect(page.get_by_text("c1 decides abort. The transaction can then never commit")).to_be_visible()
     for width in WIDTHS:
         page.set_viewport_size({"width": width, "height": 900})
         assert window.overflow() == 0

@@ -47,7 +47,7 @@ def _let_in_and_replace(window: Window, cluster: LocalCluster) -> None:
     cluster.join(4)
     cluster.part(2)
     cluster.kill(2)
-    let_in = page.get_by_role("button", name="Let n4 in")
+    let_in = page.get_by_role("button", name="Add n4")
     deadline = time.monotonic() + TOLD_WITHIN_S
     while not let_in.count():
         assert time.monotonic() < deadline
@@ -61,8 +61,8 @@ def _let_in_and_replace(window: Window, cluster: LocalCluster) -> None:
     while not page.locator("#successor-2 option[value='4']").count():
         window.open("/admin/cluster/nodes/")
     page.select_option("#successor-2", "4")
-    page.get_by_role("button", name="Have n2 leave").click()
-    page.get_by_role("button", name="Replace n2 by n4").click()
+    page.get_by_role("button", name="Remove n2").click()
+    page.get_by_role("button", name="Replace n2 with n4").click()
     expect(page.get_by_text("n2 leaves, n4 takes its place.")).to_be_visible()
     for width in WIDTHS:
         page.set_viewport_size({"width": width, "height": 900})

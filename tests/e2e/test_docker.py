@@ -157,7 +157,7 @@ def test_the_worker_carries_out_what_operators_order_and_the_web_server_cannot(r
     command = ["env", "USER=olga", "python", "manage.py", "cluster", "transfer-leader", "s1", "n2"]
     refused = running["web"].run(command)
     assert refused.returncode == 1
-    assert "operators' orders cannot be given from here" in refused.stderr
+    assert "this program cannot connect as an operator" in refused.stderr
     assert "n2 leads s1" in running["worker"].run(command).stdout
 
 

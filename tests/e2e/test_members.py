@@ -90,13 +90,13 @@ def let_in(cluster: LocalCluster, client: Cluster, node: int) -> None:
     cluster.join(node)
     wait_until(lambda: node in [each[0] for each in client.status()["waiting"]], client.status)
     client.add_node(node)
-    wait_until(lambda: not members.missing_of_joining(client.status(), node), client.status)
+    wait_until(lambda: not members.joining_progress(client.status(), node), client.status)
 
 
 def wait_gone(client: Cluster, node: int) -> None:
     wait_until(
-        lambda: not members.missing_of_parting(client.status(), node),
-        lambda: members.missing_of_parting(client.status(), node),
+        lambda: not members.leaving_progress(client.status(), node),
+        lambda: members.leaving_progress(client.status(), node),
     )
 
 

@@ -80,7 +80,7 @@ def test_it_says_of_each_workload_what_it_found_and_leaves_nothing(
     said: Said, web: WebServer, local_cluster: LocalCluster
 ) -> None:
     assert said.text.count("no anomaly") == 7
-    assert said.text.rstrip().endswith("What clients were told is strictly serializable.")
+    assert said.text.rstrip().endswith("The clients' history is strictly serializable.")
     with local_cluster.client() as client:
         assert [table.name for table in client.tables() if table.name.startswith("selfcheck")] == []
     assert (said.health["state"], said.health["enabled"], len(said.health["subjects"])) == ("ok", False, 7)

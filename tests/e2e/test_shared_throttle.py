@@ -50,7 +50,7 @@ def test_one_count_for_all_servers_as_long_as_there_is_redis(local_cluster: Loca
         assert [tried(logins[0]) for _ in range(USER_AT_ADDRESS.most + 1)] == [200] * USER_AT_ADDRESS.most + [429]
         for door in (first, second):
             assert [door.ask("GET", "/api/v1/shards").status for _ in range(3)] == [200] * 3
-        assert "nobody is limited" in webs[0].log.read_text()
+        assert "no rate is limited" in webs[0].log.read_text()
     finally:
         for web in webs:
             web.stop()

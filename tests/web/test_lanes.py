@@ -113,5 +113,5 @@ def test_who_may_not_begin_yet_is_passed_over_and_goes_on_later() -> None:
     scene.ask("ben", 1)
     assert scene.threads() == {"ben": 1}
     scene.slowed.clear()
-    scene.lane.go_on()
+    scene.lane.start_waiting()
     assert scene.threads() == {"ben": 1, "anna": 2}

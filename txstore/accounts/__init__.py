@@ -1,1 +1,1 @@
-"""Log-in, passwords and API tokens in the admin, and the limits on guessing them."""
+"""These modules handle log-ins, passwords and API tokens in the admin, and limit attempts to guess them."""

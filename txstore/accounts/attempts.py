@@ -1,11 +1,10 @@
-"""How often passwords and tokens may be tried: counted for each period, in the cache that the throttles count in.
+"""Limits how often passwords and tokens can be guessed. The counters are in the same cache as the throttles.
 
-An attempt is counted before it is judged, so that many at the same time cannot all pass. One that was right is given
-back. So only wrong ones add up, and whoever knows the password or token may use it as often as they like.
+An attempt is counted before it is checked, so that many concurrent attempts cannot all pass. A correct attempt is
+subtracted again, so only wrong ones add up.
 
-*Invariants*: a refused attempt makes nobody wait longer; it is not judged, so it costs no hash of a password. While
-Redis does not answer, each process counts in its own memory. Nobody waits longer than a period, although the clock is
-put back.
+*Invariants*: a refused attempt does not extend the wait, and costs no password hash. While Redis is down, each process
+counts in its own memory. No wait is longer than one period, even if the clock is set back.
 """
 
 from __future__ import annotations
@@ -25,22 +24,21 @@ logger = logging.getLogger("txstore.attempts")
 
 
 class Limit(NamedTuple):
-    """At most `most` wrong attempts in each period of `period_s` seconds."""
+    """Allows `most` wrong attempts in each period of `period_s` seconds."""
 
     most: int
     period_s: int
 
 
 class Attempt:
-    """One attempt, which counts for each `(what, limit)`; the first that is exhausted refuses it. A period begins with
-    the first attempt in it."""
+    """An attempt counts against each `(what, limit)`. A period begins with its first attempt."""
 
     def __init__(self, *counts: tuple[str, Limit]) -> None:
         self._counts = counts
         self._taken: list[tuple[BaseCache, str]] = []
 
     def begin(self) -> float:
-        """Count it: 0, or the seconds after which the next one is judged."""
+        """Counts the attempt. Returns 0 if it is allowed, or else the seconds to wait."""
         now = time.time()
         for what, limit in self._counts:
             count, until = self._take(hashlib.sha256(what.encode()).hexdigest(), limit.period_s, now)
@@ -49,13 +47,13 @@ class Attempt:
         return 0.0
 
     def succeeded(self) -> None:
-        """It was right: give it back."""
+        """Subtracts the attempt again, because it was correct."""
         for cache, key in self._taken:
-            with suppress(Exception):  # it stays counted until its period ends
+            with suppress(Exception):  # the attempt then counts until its period ends
                 cache.decr(key)
 
     def _take(self, what: str, period_s: int, now: float) -> tuple[int, float]:
-        """How many there are now in the period of `what`, and when that ends."""
+        """Increments the counter of `what`. Returns its value and the end of its period."""
         for name in ("default", "memory"):
             cache = caches[name]
             try:
@@ -63,7 +61,7 @@ class Attempt:
                 key = f"attempts:{what}:{until}"
                 cache.add(key, 0, period_s)
                 count = int(cache.incr(key))
-            except Exception as error:  # of whatever library the cache uses
+            except Exception as error:  # each cache backend raises its own errors
                 logger.warning("a password or token could not be counted in the cache %r: %s", name, error)
             else:
                 self._taken.append((cache, key))
@@ -72,20 +70,20 @@ class Attempt:
 
 
 def _period(cache: BaseCache, key: str, now: float, period_s: int) -> float:
-    """When the current period ends. All that begin one together agree on it."""
+    """Returns the end of the current period. Concurrent callers get the same answer."""
     cache.add(key, now + period_s, period_s)
     until = float(cache.get(key, now + period_s))
-    if not now < until <= now + period_s:  # it has ended, or the clock was put back since it began
+    if not now < until <= now + period_s:  # the period has ended, or the clock was set back
         until = now + period_s
         cache.set(key, until, period_s)
     return until
 
 
 def address_of(request: HttpRequest) -> str:
-    """Where a request comes from. Of IPv6 the first half is told, for one machine has all of the rest.
+    """Returns the caller's address. For IPv6 it returns the /64 prefix, because one machine may own all of it.
 
-    `X-Forwarded-For` counts only with TXSTORE_PROXIES. Each of these proxies adds an address at its end; what stands
-    before these is the caller's own invention.
+    `X-Forwarded-For` counts only with TXSTORE_PROXIES. Each proxy appends one address, and the caller can forge all
+    earlier ones.
     """
     address = request.META.get("REMOTE_ADDR", "")
     if settings.PROXIES:

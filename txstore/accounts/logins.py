@@ -1,4 +1,4 @@
-"""The admin's pages that take a password: the log-in, and the change of one's own password."""
+"""Serves the admin's pages for logging in and for changing one's own password."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class OwnPassword(PasswordChangeView):
 
 @sensitive_post_parameters()
 def login(request: HttpRequest) -> HttpResponse:
-    """The theme's page, which also remembers the browser of whoever logged in."""
+    """Shows the theme's log-in page, and marks the browser with a cookie after a successful log-in."""
     answer = _with_status(request, admin.site.login(request))
     if request.method == "POST" and answer.status_code == 302:
         cookie = browser_cookie(request.user.get_username())
@@ -40,7 +40,7 @@ def change_password(request: HttpRequest) -> HttpResponse:
 
 
 def _with_status(request: HttpRequest, answer: HttpResponse) -> HttpResponse:
-    """429 when the form refused to judge a password, because there were too many wrong ones."""
+    """Sets status 429 if the form refused to check the password after too many wrong ones."""
     if wait_s := getattr(request, "retry_after_s", 0):
         answer.status_code, answer.headers["Retry-After"] = 429, str(wait_s)
     return answer

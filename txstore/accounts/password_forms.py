@@ -1,12 +1,10 @@
-"""Forms that take a password, and how often one may be tried.
+"""These forms take a password and limit wrong attempts.
 
-Wrong passwords are counted for a user name at one address, for an address, and for a user name at all addresses. So one
-attacker soon has to wait, and the user, who comes from elsewhere, does not. A browser in which somebody has logged in
-has a signed cookie (logins.py), and its attempts for that name are counted by themselves: whatever others try,
-from however many addresses or from the same one, its user can log in.
+Wrong passwords are counted per user name and address, per address, and per user name. So an attacker soon has to wait,
+while the real user at another address does not. After a log-in, the browser has a signed cookie (logins.py) and its own
+counter, so attackers cannot lock that browser out.
 
-*Invariant*: nothing here depends on whether there is such a user. Django hashes a password also for a name that nobody
-has, so the time of an answer doesn't tell either.
+*Invariant*: neither the answer nor its timing reveals whether a user exists. Django hashes the password in both cases.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ COOKIE, COOKIE_S = "txstore-browser", 180 * 86_400
 
 
 def attempt(request: HttpRequest, name: str) -> Attempt:
-    """An attempt at the password of the user `name`."""
+    """Returns an attempt at the password of the user `name`, with the limits that apply."""
     if browser := _browser(request, name):
         return Attempt((f"browser {browser}", BROWSER))
     address = address_of(request)
@@ -41,14 +39,14 @@ def attempt(request: HttpRequest, name: str) -> Attempt:
 
 
 def refuse(request: HttpRequest, wait_s: float) -> ValidationError:
-    """Why an attempt is not judged; the answer gets the status 429 in txstore/accounts/logins.py."""
+    """Returns the error for a refused attempt. logins.py then sets status 429."""
     seconds = math.ceil(wait_s)
     request.retry_after_s = seconds  # type: ignore[attr-defined]
     return ValidationError(f"Too many wrong passwords. Try again in {seconds} seconds.", code="too_many")
 
 
 class LoginForm(AuthenticationForm):
-    """The theme's form, which counts."""
+    """Adds the limit on wrong passwords to the theme's form."""
 
     def clean(self) -> dict[str, Any]:
         name = self.cleaned_data.get("username")
@@ -63,7 +61,7 @@ class LoginForm(AuthenticationForm):
 
 
 class OwnPasswordForm(AdminOwnPasswordChangeForm):
-    """The theme's form, which counts wrong old passwords: whoever found an open session may not try them all."""
+    """Limits wrong old passwords, so that somebody who finds an open session cannot guess the password."""
 
     request: HttpRequest
 
@@ -77,12 +75,12 @@ class OwnPasswordForm(AdminOwnPasswordChangeForm):
 
 
 def browser_cookie(name: str) -> str:
-    """What a browser is given in which the user `name` has logged in."""
+    """Returns the cookie for a browser in which the user `name` has logged in."""
     return signing.dumps([name, secrets.token_urlsafe(16)], salt=COOKIE)
 
 
 def _browser(request: HttpRequest, name: str) -> str:
-    """The random name of a browser in which this user has logged in before; "" for another one."""
+    """Returns the browser's random id if this user has logged in there before, or else ""."""
     try:
         user, browser = signing.loads(request.COOKIES.get(COOKIE, ""), salt=COOKIE, max_age=COOKIE_S)
     except signing.BadSignature:

@@ -1,7 +1,6 @@
-"""Tokens on Django's admin pages: made for a user, told once, revoked by deleting them. Superusers only.
+"""Lets superusers create tokens in the admin, and revoke them by deleting them.
 
-A token cannot be changed, and what is kept of it tells nobody what it was: the page that follows its making is the
-only one that shows it.
+A token cannot be changed. Only its hash is stored, so the admin shows it just once, right after its creation.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ def default_expiry() -> datetime:
 
 
 class TokenForm(AuthTokenCreateForm):
-    """Every token has an end, as over REST."""
+    """Requires an expiry date, as the REST API does."""
 
     expiry = forms.SplitDateTimeField(initial=default_expiry, widget=UnfoldAdminSplitDateTimeWidget())
 
@@ -35,9 +34,9 @@ class TokenForm(AuthTokenCreateForm):
         expiry: datetime = self.cleaned_data["expiry"]
         left_s = (expiry - timezone.now()).total_seconds()
         if left_s <= 0:
-            raise forms.ValidationError("This date lies in the past.")
+            raise forms.ValidationError("This date is in the past.")
         if left_s > MAX_LIFETIME_S:
-            raise forms.ValidationError(f"A token ends at most {MAX_LIFETIME_S // 86_400} days from now.")
+            raise forms.ValidationError(f"A token must expire at most {MAX_LIFETIME_S // 86_400} days from now.")
         return expiry
 
 
@@ -46,7 +45,7 @@ admin.site.unregister(AuthToken)
 
 @admin.register(AuthToken)
 class TokenAdmin(AuthTokenAdmin, GuardedAdmin):
-    """`id` is the beginning of the token, as over REST."""
+    """Lists each token by its first characters, which are also its `id` in the REST API."""
 
     add_form = TokenForm
     list_display = ("id", "user", "created", "expiry")
@@ -60,7 +59,7 @@ class TokenAdmin(AuthTokenAdmin, GuardedAdmin):
         return str(row.token_key)
 
     def save_model(self, request: HttpRequest, obj: AuthToken, form: Any, change: bool) -> None:
-        obj.told = form.token
+        obj.plain_token = form.token
         obj.save()
 
     def response_add(self, request: HttpRequest, obj: AuthToken, post_url_continue: str | None = None) -> HttpResponse:

@@ -1,13 +1,12 @@
-"""Who asks: `Authorization: Bearer TOKEN`, where the token is the home's own or one of knox's.
+"""Authenticates `Authorization: Bearer TOKEN`, where the token is the home's own or one that knox stores.
 
-The home's token (the file `api-token`) belongs to the user `admin` and does not expire. The file is looked at for each
-request, so that a rotated token counts at once. Every other token is a row of knox: its hash, its user, its end. What
-the database said of a token is remembered for a few seconds, and asked again before that time is over if somebody uses
-the token. So a request only waits for the database if its token was not seen lately.
+The home's token (the file `api-token`) belongs to the user `admin` and does not expire. Each request checks the file,
+so a rotation takes effect at once. Lookups in the database are cached for a few seconds, and refreshed in the
+background while the token is in use. So a request waits for the database only if its token has been idle.
 
-*Invariants*: what is answered from memory was true at most REMEMBERED_S ago, and the token has not expired since. A
-change of a user, group or token that this process makes counts at once.
-*Left out*: sessions and passwords: a program that has no token yet gets one from the admin pages.
+*Invariants*: a cached entry is at most REMEMBERED_S old, and its token has not expired. If this process changes a user,
+group or token, the change takes effect at once.
+*Left out*: sessions and passwords. A user gets the first token from the admin.
 """
 
 from __future__ import annotations
@@ -45,8 +44,8 @@ FORM = re.compile(r"[!-~]{1,200}")
 
 
 class Holder(NamedTuple):
-    """Whose a token is; `row` is None for the home's own. In seconds of the monotonic clock: the database is asked
-    again after `again`, and this is forgotten at `until`."""
+    """Names a token's user. `row` is None for the home's token. The entry is refreshed after `again` and expires at
+    `until`, both in seconds of the monotonic clock."""
 
     user: AbstractUser
     row: AuthToken | None
@@ -55,7 +54,7 @@ class Holder(NamedTuple):
 
 
 class Memory:
-    """Holders by the digest of their token. An answer that is older than a change is not taken in."""
+    """Caches holders by the digest of their token. It rejects a lookup that began before the latest change."""
 
     def __init__(self) -> None:
         self._holders: dict[bytes, Holder] = {}
@@ -77,7 +76,7 @@ class Memory:
 
 
 class HomeToken:
-    """The digest of the file's token, read again when the file is another one; b"" while there is none."""
+    """Keeps the digest of the token file (b"" if there is none), and rereads the file when it changes."""
 
     def __init__(self) -> None:
         self._known: tuple[Any, bytes] = (None, b"")
@@ -95,14 +94,14 @@ class HomeToken:
 
 
 class KnoxTokens(TokenAuthentication):
-    """Refuses tokens that have expired, and deletes none: if the clock is ahead and is put right, they count again."""
+    """Refuses expired tokens without deleting them, because the clock may be ahead."""
 
     def _cleanup_token(self, auth_token: AuthToken) -> bool:
         return auth_token.expiry is not None and auth_token.expiry < timezone.now()
 
 
 class BearerToken(BaseAuthentication):
-    """DRF's door. `request.auth` is knox's row, or None with the home's token."""
+    """Authenticates a request for DRF. `request.auth` becomes knox's row, or None for the home's token."""
 
     def authenticate(self, request: Request) -> tuple[AbstractUser, AuthToken | None] | None:
         header = request.META.get("HTTP_AUTHORIZATION", "")
@@ -114,14 +113,14 @@ class BearerToken(BaseAuthentication):
             raise AuthenticationFailed("The Authorization header must be: Bearer TOKEN.")
         digest = digest_of(token)
         is_home = hmac.compare_digest(digest, home_token.digest(settings.HOME.api_token_file))
-        # The home's own token and a row of knox are told apart even if somebody made them equal.
+        # The home's token has its own cache key, in case a token of knox has the same text.
         key = b"home" if is_home else digest
         try:
             holder = memory.get(key)
             if holder is None:
-                holder = _asked(key, token, is_home)
+                holder = _look_up(key, token, is_home)
             elif time.monotonic() > holder.again and _asking.acquire(blocking=False):
-                Thread(target=_ask_again, args=(key, token, is_home), daemon=True).start()
+                Thread(target=_refresh, args=(key, token, is_home), daemon=True).start()
         except AuthenticationFailed as error:
             _count_wrong_token(request, error)
             raise
@@ -135,7 +134,7 @@ class BearerToken(BaseAuthentication):
 memory = Memory()
 home_token = HomeToken()
 _asking = Lock()
-"""Held by the thread that asks the database again; others who would ask do so with a later request."""
+"""The thread that refreshes an entry holds this lock. Other entries wait for a later request."""
 
 
 def digest_of(token: str) -> bytes:
@@ -143,14 +142,13 @@ def digest_of(token: str) -> bytes:
 
 
 def _count_wrong_token(request: Request, error: AuthenticationFailed) -> None:
-    """Throttled when too many came from one address; right ones pass, whatever else comes from there."""
+    """Raises Throttled after too many wrong tokens from one address. Valid tokens from there still pass."""
     if wait_s := Attempt((f"tokens from {address_of(request)}", WRONG_TOKENS)).begin():
         raise Throttled(wait_s) from error
 
 
-def _asked(key: bytes, token: str, is_home: bool) -> Holder:
-    """What the database says of the token and its user's permissions, which is then remembered; AuthenticationFailed,
-    Unavailable."""
+def _look_up(key: bytes, token: str, is_home: bool) -> Holder:
+    """Looks up and caches the token's user and permissions. Raises AuthenticationFailed or Unavailable."""
     changes = memory.changes
     try:
         user, row = (_admin(), None) if is_home else KnoxTokens().authenticate_credentials(token.encode())
@@ -158,7 +156,7 @@ def _asked(key: bytes, token: str, is_home: bool) -> Holder:
     except AuthenticationFailed as error:
         raise AuthenticationFailed("The token is wrong, revoked or expired, or its user is not active.") from error
     except DatabaseError as error:
-        raise Unavailable(f"the database of users could not be asked, so nothing was done: {error}") from error
+        raise Unavailable(f"the database of users is unavailable, so nothing was done: {error}") from error
     left = REMEMBERED_S
     if row is not None and row.expiry is not None:
         left = min(left, (row.expiry - timezone.now()).total_seconds())
@@ -168,11 +166,11 @@ def _asked(key: bytes, token: str, is_home: bool) -> Holder:
     return holder
 
 
-def _ask_again(key: bytes, token: str, is_home: bool) -> None:
-    """In a thread. What is not answered is asked once more by the request that needs it."""
+def _refresh(key: bytes, token: str, is_home: bool) -> None:
+    """Refreshes an entry in a background thread. If that fails, a later request looks the token up itself."""
     try:
         with suppress(AuthenticationFailed, Unavailable, DatabaseError):
-            _asked(key, token, is_home)
+            _look_up(key, token, is_home)
     finally:
         _asking.release()
         connection.close()
@@ -194,9 +192,9 @@ def _forget_when_users_change() -> None:
 
 
 def _forget(update_fields: frozenset[str] | None = None, **_: Any) -> None:
-    """Others still read what was there before the change, until it is committed: what they learnt goes then."""
+    """Clears the cache now and after the commit, because other threads read the old rows until then."""
     if update_fields == {"last_login"}:
-        return  # so that a user who logs in again and again has nobody else asked for
+        return  # or else repeated log-ins of one user would keep the cache empty for all
     memory.clear()
     transaction.on_commit(memory.clear)
 

@@ -1,7 +1,7 @@
-"""Every error as `application/problem+json` (RFC 9457): one table from codes to HTTP, and the doors that lead to it.
+"""Turns every error into `application/problem+json` (RFC 9457). TABLE maps error codes to HTTP statuses.
 
-*Invariant*: an answer says whether the request happened; a 500 tells its trace to the log only, and that the outcome
-is not known if the request could have had one.
+*Invariant*: every error says whether the request happened. A 500 sends its traceback only to the log, and reports an
+unknown outcome if the request could have written.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ TABLE = {
     "not_supported": Row(400, "Not supported"),
     "unauthenticated": Row(401, "A valid token is needed"),
     "forbidden": Row(403, "Not allowed"),
-    "not_found": Row(404, "No such thing"),
+    "not_found": Row(404, "Not found"),
     "method_not_allowed": Row(405, "This path does not take this method"),
     "conflict": Row(409, "Lost to another transaction"),
     "constraint": Row(409, "A constraint was violated"),
-    "expectation_failed": Row(409, "Another number of rows than expected"),
+    "expectation_failed": Row(409, "The row count is not the expected one"),
     "aborted": Row(409, "The transaction cannot go on"),
     "lock_not_available": Row(409, "A row is locked by another transaction"),
     "snapshot_too_old": Row(409, "The snapshot is too old"),
@@ -59,7 +59,7 @@ TABLE = {
     "key_reused": Row(422, "The key belongs to another request"),
     "unsupported_media_type": Row(415, "The body must be application/json"),
     "too_many_requests": Row(429, "Too many requests; nothing happened"),
-    "internal": Row(500, "A fault of the server"),
+    "internal": Row(500, "The server failed"),
     "results_lost": Row(500, "Committed, but the answer was lost"),
     "unavailable": Row(503, "Not available now; nothing happened"),
     "outcome_unknown": Row(504, "It is not known whether it happened"),
@@ -128,7 +128,7 @@ def problem(info: ErrorInfo) -> dict[str, Any]:
 
 
 def headers(info: ErrorInfo) -> dict[str, str]:
-    """What the status of an error asks for besides the body."""
+    """Returns the headers that the error's status requires."""
     status = TABLE.get(info.code, TABLE["internal"]).status
     if status in (429, 503):
         return {"Retry-After": str(info.detail.get("retry_after_s", RETRY_AFTER_S))}
@@ -138,12 +138,12 @@ def headers(info: ErrorInfo) -> dict[str, str]:
 
 
 def on_exception(error: Exception, context: dict[str, Any]) -> Response:
-    """DRF's door: whatever a view, a parser or the authentication raised."""
+    """Handles, for DRF, any exception of a view, a parser or the authentication."""
     if isinstance(error, StoreError):
         return _response(error.info, headers(error.info))
     if isinstance(error, exceptions.APIException):
         return _of_api_exception(error)
-    if isinstance(error, SuspiciousOperation):  # as for more query parameters than Django reads
+    if isinstance(error, SuspiciousOperation):  # for example, too many query parameters
         return _response(MALFORMED)
     if isinstance(error, OperationalError) and getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF in BLOCKED:
         words = f"Django's own database cannot be written now ({error}); nothing happened. Make room on its disk."
@@ -157,7 +157,7 @@ def _of_api_exception(error: exceptions.APIException) -> Response:
     code = next((code for kind, code in _CODE_OF_EXCEPTION if isinstance(error, kind)), "internal")
     if isinstance(error, exceptions.Throttled):
         seconds = math.ceil(error.wait or RETRY_AFTER_S)
-        words = f"The caller has used up its requests. The next one is taken in {seconds} s."
+        words = f"The caller has used up its requests. The next one is allowed in {seconds} s."
         return _response(ErrorInfo(code, words, retryable=True), {"Retry-After": str(seconds)})
     auth_header = getattr(error, "auth_header", None)
     return _response(ErrorInfo(code, str(error.detail)), {"WWW-Authenticate": auth_header} if auth_header else {})
@@ -174,7 +174,7 @@ def _response(info: ErrorInfo, extra: dict[str, str] | None = None) -> Response:
 
 
 def response(info: ErrorInfo) -> HttpResponse:
-    """The same outside of DRF."""
+    """Returns the response for an error in a plain Django view."""
     body = problem(info)
     return HttpResponse(msgspec.json.encode(body), status=body["status"], headers=headers(info), content_type=PROBLEM)
 
@@ -184,7 +184,7 @@ def _is_api(request: HttpRequest) -> bool:
 
 
 def bad_request(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """What Django itself refuses: a host that is not allowed, a malformed request."""
+    """Answers a request that Django itself refuses, because it is malformed or names a wrong host."""
     if _is_api(request):
         return response(MALFORMED)
     return defaults.bad_request(request, exception)

@@ -1,5 +1,5 @@
-"""Examples of the OpenAPI document: requests that work one after the other on an empty store (one needs a registered
-database, too), and errors as they are told."""
+"""Holds the examples of the OpenAPI document. The requests work in this order on an empty store, except for one that
+needs a registered database."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PROBLEMS = [
     ErrorInfo("bad_request", 'relation "nowhere" does not exist', sqlstate="42P01", statement=0),
     ErrorInfo("not_supported", "FULL JOIN is not supported", sqlstate="0A000"),
     ErrorInfo("unauthenticated", "The token is wrong, revoked or expired, or its user is not active."),
-    ErrorInfo("forbidden", "The user bob may not write: that takes the group writers."),
+    ErrorInfo("forbidden", "The user bob may not write: that requires the group writers."),
     ErrorInfo("not_found", "no such transaction: the id was minted by another cluster"),
     ErrorInfo("method_not_allowed", 'Method "DELETE" not allowed.'),
     ErrorInfo(
@@ -78,7 +78,7 @@ PROBLEMS = [
     ErrorInfo("key_reused", "the key belongs to another request", sqlstate="22023", transaction=LOST),
     ErrorInfo("unsupported_media_type", 'Unsupported media type "text/plain" in request.'),
     ErrorInfo(
-        "too_many_requests", "The caller has used up its requests. The next one is taken in 2 s.", retryable=True
+        "too_many_requests", "The caller has used up its requests. The next one is allowed in 2 s.", retryable=True
     ),
     ErrorInfo("internal", "The server failed; its log says how.", outcome=UNKNOWN),
     ErrorInfo("unavailable", "no node answers: 127.0.0.1:7101: Connection refused", sqlstate="57P03", retryable=True),

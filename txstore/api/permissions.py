@@ -22,14 +22,14 @@ Needs = dict[str, str | tuple[str, ...]]
 ENDING = (WRITE, OPERATE)
 DEFAULT_NEEDS: Needs = {"GET": READ, "POST": WRITE}
 WORDS = {
-    READ: "read the store: that takes the group readers or writers",
-    WRITE: "write: that takes the group writers",
-    OPERATE: "say who leads and which nodes there are: that takes the group operators",
+    READ: "read the store: that requires the group readers or writers",
+    WRITE: "write: that requires the group writers",
+    OPERATE: "change leaders or nodes: that requires the group operators",
 }
 
 
 class HasPermission(BasePermission):
-    """DRF's door; False without a user, which is then told to send a token."""
+    """Enforces a view's `needs`. It returns False without a user, so that DRF asks for a token."""
 
     def has_permission(self, request: Request, view: Any) -> bool:
         if request.user is None:
@@ -42,12 +42,12 @@ class HasPermission(BasePermission):
 
 
 def ends_as_operator(user: AbstractUser, id: str) -> bool:
-    """Is it another user's transaction, which this one may end as an operator? Never with a key: those are its own."""
+    """Returns whether an operator is ending another user's transaction. A key always belongs to the caller."""
     if ids.is_key(id) or owner_of(id) == user.pk:
         return False
     return bool(user.has_perm(OPERATE))
 
 
 def refusal(request: Request, needed: str) -> str:
-    """Why the user may not do this."""
+    """Returns the message for a missing permission."""
     return f"The user {request.user.get_username()} may not {WORDS[needed]}."

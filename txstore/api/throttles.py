@@ -1,12 +1,11 @@
-"""How often a caller may ask: a rate for each scope, counted for each user.
+"""Limits the request rate of each user in each scope with a token bucket.
 
-A caller has a number of requests at once, which comes back evenly over the period. One number a caller is kept (when
-all of it will be back), so that a check costs the same at every rate. DRF's own throttle keeps every request's time.
+The cache holds one number per user and scope: the time at which the bucket is full again. So a check costs the same at
+any rate, unlike DRF's own throttle, which stores the time of every request.
 
-*Invariants*: a cache that fails limits nobody; what it limits goes on. Nobody waits longer because the clock was put
-back: a time that lies further ahead than the period is from before that, and does not count.
-*Left out*: requests without a valid token, which the web server rations (`txstore/web/lanes.py`); a lock: two requests
-at the same instant may take one together.
+*Invariants*: if the cache fails, all requests pass. Setting the clock back never extends a wait.
+*Left out*: requests without a valid token, which `txstore/web/lanes.py` limits. There is no lock, so two simultaneous
+requests may count as one.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ logger = logging.getLogger("txstore.api")
 
 
 class CallerThrottle(ScopedRateThrottle):
-    """DRF's door: the scope is the view's `throttle_scope`, or QUESTIONS for what only asks."""
+    """Uses the scope QUESTIONS for GET and HEAD, and the view's `throttle_scope` for other methods."""
 
     def allow_request(self, request: Request, view: Any) -> bool:
         self.scope = QUESTIONS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", TRANSACTIONS)
@@ -35,20 +34,20 @@ class CallerThrottle(ScopedRateThrottle):
         try:
             self._wait = self._take(self.get_cache_key(request, view), period / count, period)
         except Exception as error:
-            logger.warning("the cache of the throttles failed, so nobody is limited: %s", error)
+            logger.warning("the throttles' cache failed, so no rate is limited: %s", error)
             return True
         return self._wait == 0
 
     def wait(self) -> float:
-        """Seconds until the next request is allowed."""
+        """Returns the seconds until the next request is allowed."""
         return self._wait
 
     def _take(self, key: str, share: float, period: float) -> float:
-        """Take one request, which is back after `share` seconds: 0, or the seconds to wait if there is none."""
+        """Takes one request from the bucket, which regains it in `share` seconds. Returns 0, or the seconds to wait."""
         now = self.timer()
         known = self.cache.get(key, now)
         full_at = (known if now < known <= now + period + share else now) + share
-        # Half a share of grace: the last one must not fail by a rounding error.
+        # Half a share of tolerance keeps a rounding error from refusing the last request.
         if full_at - now < period + share / 2:
             self.cache.set(key, full_at, period)
             return 0.0

@@ -1,4 +1,4 @@
-"""The client of this process, as Django's settings describe it.
+"""Creates this process's client from Django's settings:
 
     TXSTORE_NODES_AT = "10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101"
     TXSTORE_SECRET = os.environ["TXSTORE_SECRET"]
@@ -18,7 +18,7 @@ from txstore.once import once
 
 
 def cluster() -> Cluster:
-    """ImproperlyConfigured, naming the setting, if the settings lead to no client. No connection is opened yet."""
+    """Returns the client without connecting. Raises ImproperlyConfigured, naming the setting at fault."""
     if path := getattr(settings, "STORE_CLIENT", ""):
         found: Cluster = import_string(path)()
         return found
@@ -30,7 +30,7 @@ def cluster() -> Cluster:
 
 @once
 def _connect(addresses: str, secret: str) -> Cluster:
-    """One client for the whole process: its threads share it, and it survives a fork."""
+    """Returns the one client of this process. Threads share it, and it survives a fork."""
     try:
         return Cluster.connect(addresses, secret=secret)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""What is a decorator and a context manager, for any number of calls and blocks, in any number of threads."""
+"""Provides a base class for objects that are both a decorator and a reentrant, thread-safe context manager."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 LATE = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
 _entered: ContextVar[tuple[AbstractContextManager[Any], ...]] = ContextVar("txstore.client.blocks", default=())
-"""The blocks that this thread, or task, is in; the innermost comes last."""
+"""Holds the open blocks of this thread or task. The innermost comes last."""
 
 
 class Blocks(ABC, Generic[T]):
@@ -26,15 +26,15 @@ class Blocks(ABC, Generic[T]):
 
     @abstractmethod
     def _call(self, function: Callable[[], R]) -> R:
-        """What the function gives, called within a block, or within several, one after the other."""
+        """Calls the function in a block, possibly several times, and returns its result."""
 
     @abstractmethod
     def _begin(self) -> AbstractContextManager[T]:
-        """A new block."""
+        """Returns a new block."""
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         if any(is_late(function) for is_late in LATE):
-            words = "does not do its work in the call, so no transaction can hold it; for coroutines there is"
+            words = "runs after its call has returned, so it cannot be in a transaction; for coroutines, use"
             raise TypeError(f"{function.__qualname__} {words} nodes.client.aio")
 
         @wraps(function)

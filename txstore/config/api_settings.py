@@ -1,7 +1,6 @@
-"""The settings of the API's libraries: DRF, drf-spectacular, knox, and the cache that throttles count in.
+"""Configures DRF, drf-spectacular, knox, and the cache that holds the throttles' counters.
 
-The cache lies in the memory of the web server's one worker. Who runs several workers, or several web servers, and
-wants one count for all of them names a Redis server in TXSTORE_CACHE_URL.
+By default the cache is in the web server's memory. To share it among web servers, name a Redis in TXSTORE_CACHE_URL.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from txstore.config.secret_files import with_files
 
-# What a caller may ask at once; it comes back evenly over the period.
+# A caller may send this many requests in a burst. The allowance refills evenly over the period.
 RATES = {"transactions": "120000/min", "questions": "60000/min", "tokens": "600/min"}
 
 
@@ -22,17 +21,19 @@ REDIS_PATIENCE_S = 0.5
 
 
 def rates(environment: dict[str, str]) -> dict[str, str | None]:
-    """The defaults, or what `TXSTORE_THROTTLE_TRANSACTIONS` and its like say. None: no limit. ImproperlyConfigured."""
+    """Returns each scope's rate, or None for no limit. `TXSTORE_THROTTLE_*` overrides the defaults."""
     wanted = {scope: environment.get(f"TXSTORE_THROTTLE_{scope.upper()}") or rate for scope, rate in RATES.items()}
     for scope, rate in wanted.items():
         count, _, period = rate.partition("/")
         if rate != "none" and not (count.isdecimal() and int(count) and period in ("s", "min", "h", "day")):
-            raise ImproperlyConfigured(f"TXSTORE_THROTTLE_{scope.upper()} is none or like 1000/min, not {rate!r}")
+            raise ImproperlyConfigured(
+                f"TXSTORE_THROTTLE_{scope.upper()} must be none or a rate like 1000/min, not {rate!r}"
+            )
     return {scope: None if rate == "none" else rate for scope, rate in wanted.items()}
 
 
 def cache(url: str) -> dict[str, Any]:
-    """Django's cache: this process's memory, or the Redis of `url`. ImproperlyConfigured for another kind."""
+    """Returns the settings of a cache in Redis, or in memory if `url` is empty. Raises ImproperlyConfigured."""
     if url and not url.startswith(("redis://", "rediss://", "unix://")):
         raise ImproperlyConfigured("TXSTORE_CACHE_URL must have the form redis://HOST:PORT/NUMBER.")
     if url:
@@ -44,7 +45,7 @@ def cache(url: str) -> dict[str, Any]:
 
 CACHES = {
     "default": cache(with_files(os.environ).get("TXSTORE_CACHE_URL", "")),
-    "memory": cache("") | {"LOCATION": "memory"},  # of this process, for what must be counted also without Redis
+    "memory": cache("") | {"LOCATION": "memory"},  # counts wrong passwords while Redis is down
 }
 
 REST_FRAMEWORK = {

@@ -1,7 +1,7 @@
-"""What the environment says about the services that Django and Celery use: database, broker, webhook. Pure.
+"""Reads the settings of the database, the broker and the webhook from the environment.
 
-*Invariants*: a variable that is not set, or empty, means the embedded default, which needs no server; one that does not
-fit raises ImproperlyConfigured, naming it, before anything is opened. What may hold a password is never repeated.
+*Invariants*: an unset or empty variable selects the embedded default, which needs no server. A wrong one raises
+ImproperlyConfigured before anything is opened. Messages name the variable, but never quote a password.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ POOL_SIZE_MAX = 16
 
 
 def database(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
-    """Django's own database: SQLite in the home, or the PostgreSQL that DATABASE_URL names."""
+    """Returns the settings of Django's database: SQLite in the home, or the PostgreSQL in DATABASE_URL."""
     url = environment.get("DATABASE_URL") or ""
     if not url:
-        # Several processes write the file. Whoever means to write says so at the beginning (IMMEDIATE) and waits.
+        # Several processes write the file, so each transaction waits for the write lock at its start (IMMEDIATE).
         options = {"transaction_mode": "IMMEDIATE", "timeout": SQLITE_PATIENCE_S}
         return {"ENGINE": "django.db.backends.sqlite3", "NAME": home.database_file, "OPTIONS": options}
     _refuse_scheme("DATABASE_URL", url, POSTGRES_SCHEMES, "postgres://USER:PASSWORD@HOST:PORT/NAME")
@@ -44,7 +44,7 @@ def _with_pool(options: dict[str, Any], config: Mapping[str, Any]) -> dict[str, 
     """`?pool=true` becomes a pool of connections for the threads of each process."""
     wish = str(options.pop("pool", "false")).lower()
     if wish not in ("true", "false"):
-        raise ImproperlyConfigured("pool in DATABASE_URL is true or false.")
+        raise ImproperlyConfigured("pool in DATABASE_URL must be true or false.")
     if wish == "false":
         return options
     if config.get("CONN_MAX_AGE"):
@@ -53,7 +53,7 @@ def _with_pool(options: dict[str, Any], config: Mapping[str, Any]) -> dict[str, 
 
 
 def broker(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
-    """Celery's broker: a folder of the home, or the Redis that TXSTORE_BROKER_URL names."""
+    """Returns the settings of Celery's broker: a folder in the home, or the Redis in TXSTORE_BROKER_URL."""
     url = environment.get("TXSTORE_BROKER_URL") or ""
     if not url:
         folders = {
@@ -73,15 +73,17 @@ def broker(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
 
 
 def proxies(environment: Mapping[str, str]) -> int:
-    """How many proxies stand before the web server, each of which adds an address to X-Forwarded-For; 0: none."""
+    """Returns the number of proxies in front of the web server. Each appends an address to X-Forwarded-For."""
     text = environment.get("TXSTORE_PROXIES") or "0"
     if not text.isascii() or not text.isdecimal() or len(text) > 1:
-        raise ImproperlyConfigured(f"TXSTORE_PROXIES is the number of proxies before the web server, not {text!r}.")
+        raise ImproperlyConfigured(
+            f"TXSTORE_PROXIES must be the number of proxies in front of the web server, not {text!r}."
+        )
     return int(text)
 
 
 def refuse_addresses(addresses: Sequence[str]) -> None:
-    """ImproperlyConfigured unless each is `host:port`."""
+    """Raises ImproperlyConfigured unless each address is `host:port`."""
     for address in addresses:
         host, _, port = address.rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
@@ -89,12 +91,12 @@ def refuse_addresses(addresses: Sequence[str]) -> None:
 
 
 def notify_url(environment: Mapping[str, str]) -> str:
-    """Where flips are told; "" for nowhere."""
+    """Returns the URL of the webhook, or "" if there is none."""
     url = environment.get("TXSTORE_NOTIFY_URL") or ""
     if url:
         _refuse_scheme("TXSTORE_NOTIFY_URL", url, ("http", "https"), "https://HOST/PATH")
         if "@" in urlsplit(url).netloc:
-            raise ImproperlyConfigured("TXSTORE_NOTIFY_URL cannot have a user: put what is secret into its path.")
+            raise ImproperlyConfigured("TXSTORE_NOTIFY_URL cannot have a user: put the secret into its path.")
     return url
 
 

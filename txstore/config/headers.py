@@ -1,10 +1,9 @@
-"""What browsers may do with the web server's pages: the Content-Security-Policy, and devices that no page uses.
+"""Defines the Content-Security-Policy and the Permissions-Policy of all pages.
 
-Scripts come from files of this server alone: no script inside a page runs, and no text becomes one. The
-theme's Alpine.js would need 'unsafe-eval', so its build for such policies takes its place (txstore/vendor/README.md).
+Scripts come only from this server's files, so neither inline scripts nor eval run. The theme's Alpine.js needs
+'unsafe-eval', so txstore replaces it with Alpine's CSP build (txstore/vendor/README.md).
 
-*Left out*: styles inside pages stay allowed. The theme writes its colours into each page, a timeline its places into
-each mark, and Swagger UI and htmx add styles of their own; a style can't run a script.
+*Left out*: inline styles stay allowed. The theme, timelines, Swagger UI and htmx need them, and they cannot run code.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
-"""The home: one directory with everything that a cluster started by `up` keeps on this machine.
+"""Defines the home, the directory in which `up` keeps all files of a cluster.
 
-It decides where each thing lies and what a new home is filled with. No Django here: settings, `up`, the Celery worker
-and tests read the same paths. Where programs are started one by one (containers, services), the secrets may lie
-elsewhere and the nodes on other machines: then the environment says where.
+This module does not import Django, so the settings, `up`, the worker and tests can all use it. If programs start
+separately (containers, services), the environment says where the secrets and the nodes are.
 
-*Invariants*: `home.toml` is the first file of a home, so that a directory without it is nobody's home and is not
-touched; a secret is written once, mode 0600, and replaced by nobody but who rotates it; every file appears whole or not
-at all.
+*Invariants*: `home.toml` is written first, and txstore leaves a directory without it alone. A secret has mode 0600, and
+only a rotation replaces it. Every file is written atomically.
 *Left out*: the files below `nodes/nK/data/`, which belong to the node.
 """
 
@@ -24,22 +22,22 @@ from typing import Any
 FORMAT = 1
 NODE_MAX = 255
 PROJECT = Path(__file__).resolve().parents[2]
-# A wheel has documentation and templates in the package; a repository has them beside the package, and `make`.
+# In a wheel, documentation and templates are inside the package. In a checkout, they are next to it.
 IS_INSTALLED = (PROJECT / "txstore" / "docs").is_dir()
 DOCS, TEMPLATES = ((PROJECT / "txstore" if IS_INSTALLED else PROJECT) / name for name in ("docs", "templates"))
-# What a user types to start the cluster, and for every other command.
+# Messages tell the user to type these commands.
 UP, MANAGE = ("txstore up", "txstore") if IS_INSTALLED else ("make up", ".venv/bin/python manage.py")
 BROKER_FOLDERS = ("queue", "control")
 REMOVED = "removed"  # the mark that a removed node leaves in its data
 
 
 class HomeError(Exception):
-    """The home does not fit what was asked; the words are meant for the person who asked. Nothing was changed."""
+    """The home does not allow the request, and nothing was changed. The message is meant for the user."""
 
 
 @dataclass(frozen=True)
 class Shape:
-    """What can not change from one `up` to the next: counts of nodes, user shards and replicas, and the engine."""
+    """Holds the settings that are fixed when a home is created."""
 
     nodes: int = 3
     shards: int = 6
@@ -52,10 +50,10 @@ class Shape:
 
 
 class Home:
-    """The paths of one home, and its small files. Building a `Home` touches nothing.
+    """Knows the paths of one home, and reads and writes its small files. The constructor touches nothing.
 
-    `secrets_in`: the folder of the secrets, if not the home itself; `nodes_at`: `host:port` of every node, by
-    number, if no `up` wrote their configurations here.
+    `secrets_in` is the folder of the secrets, if they are not in the home. `nodes_at` lists the `host:port` of each
+    node, if `up` did not configure the nodes here.
     """
 
     def __init__(self, path: Path | str, secrets_in: Path | str = "", nodes_at: Sequence[str] = ()) -> None:
@@ -78,8 +76,7 @@ class Home:
 
     @classmethod
     def from_env(cls) -> Home:
-        """The home that `TXSTORE_HOME` names, or `default_path()`; secrets in `TXSTORE_SECRETS` and nodes at
-        `TXSTORE_NODES_AT`, if these are set."""
+        """Returns the home that `TXSTORE_HOME`, `TXSTORE_SECRETS` and `TXSTORE_NODES_AT` describe."""
         nodes_at = filter(None, (part.strip() for part in os.environ.get("TXSTORE_NODES_AT", "").split(",")))
         path = os.environ.get("TXSTORE_HOME") or default_path()
         return cls(path, os.environ.get("TXSTORE_SECRETS", ""), tuple(nodes_at))
@@ -94,22 +91,22 @@ class Home:
         return self.node_folder(node) / "pid"
 
     def node_lock_file(self, node: int) -> Path:
-        """A node holds a lock on it while it runs, whoever started it."""
+        """Returns the file that a running node keeps locked."""
         return self.node_folder(node) / "data" / "lock"
 
     def log_file(self, program: str) -> Path:
-        """The log of `web`, `worker` or `beat`; a node's lies in its own folder."""
+        """Returns the log of `web`, `worker` or `beat`. A node's log is in its own folder."""
         return self.path / "logs" / program
 
     def exists(self) -> bool:
         return self.shape_file.exists()
 
     def has_cluster(self) -> bool:
-        """Did an `up` write the configuration of a node here that is still there?"""
+        """Returns whether the home has the configuration of at least one node."""
         return self.exists() and bool(self._configured())
 
     def shape(self) -> Shape:
-        """The shape this home was made with; HomeError when the file is of another format."""
+        """Returns the home's shape. Raises HomeError if the file is damaged or has another format."""
         try:
             kept = tomllib.loads(self.shape_file.read_text())
             if (found := kept.pop("format")) != FORMAT:
@@ -120,8 +117,7 @@ class Home:
             raise HomeError(f"{self.shape_file} is damaged: {error!r}") from error
 
     def node_addresses(self) -> list[str]:
-        """`host:port` of every node, by number, as told or as the last `up` gave them; [] before the first. Nodes that
-        joined since are among them, those that ended because they were removed are not."""
+        """Returns the `host:port` of each current node in the order of their numbers, or [] before the first `up`."""
         if self.nodes_at:
             return self.nodes_at
         if not self.has_cluster():
@@ -130,12 +126,12 @@ class Home:
         return [address for node, address in known.items() if not self.was_removed(node)]
 
     def credential_file(self, role: str) -> Path:
-        """Of a `node`, `client` or `operator`."""
+        """Returns the credential file of the role `node`, `client` or `operator`."""
         files = {"node": self.node_secret_file, "client": self.cluster_secret_file}
         return files.get(role, self.operator_secret_file)
 
     def _secret_files(self) -> tuple[Path, ...]:
-        """A home of an older version has no credentials for nodes and operators yet: they are made like the others."""
+        """Lists all secrets. `create` adds those that an older home lacks."""
         credentials = (self.node_secret_file, self.cluster_secret_file, self.operator_secret_file)
         return (self.api_token_file, self.admin_password_file, self.django_secret_file, *credentials)
 
@@ -149,13 +145,13 @@ class Home:
         return self.cluster_secret_file.read_text().strip()
 
     def django_secret_key(self) -> str:
-        """The kept key; before the first `up` one that holds for this process, so that `manage.py` always loads."""
+        """Returns the stored key. Before the first `up` it returns a random one, so that `manage.py` always loads."""
         if self.django_secret_file.exists():
             return self.django_secret_file.read_text().strip()
         return secrets.token_urlsafe(48)
 
     def refuse_foreign(self) -> None:
-        """HomeError when the directory holds something and is no home: its files are somebody else's."""
+        """Raises HomeError if the directory is neither empty nor a home."""
         if not self.path.exists() or self.exists():
             return
         # A first `up` that was killed in its first moments may have left these.
@@ -164,70 +160,71 @@ class Home:
             raise HomeError(f"{self.path} is not empty and not a txstore home: name another one in TXSTORE_HOME.")
 
     def create(self, shape: Shape, addresses: dict[int, str], metrics_port: int = 0) -> None:
-        """Make what is missing, and each node's configuration anew: the ports may be others than last time. Nothing is
-        made for a node that was removed, or has no address. n1 serves its metrics on `metrics_port`, n2 on the next
-        port, and so on; with 0 no node does."""
+        """Creates missing files, and rewrites each current node's configuration, because the ports may have changed. n1
+        serves its metrics on `metrics_port`, n2 on the next port, and so on. With 0, no node serves metrics."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path.chmod(0o700)
         if not self.exists():
-            write_whole(self.shape_file, shape.as_toml())
+            write_atomically(self.shape_file, shape.as_toml())
         for file in self._secret_files():
             if not file.exists():
-                write_whole(file, secrets.token_urlsafe(32))
+                write_atomically(file, secrets.token_urlsafe(32))
         for folder in (self.path / "logs", *(self.broker / name for name in BROKER_FOLDERS)):
             folder.mkdir(parents=True, exist_ok=True)
         self.remember_removed()
         for node in set(self.founding_nodes()) & set(addresses):
             (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
-            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses, metrics_port))
+            write_atomically(self.node_config(node), self._node_config_text(node, shape, addresses, metrics_port))
         for node, address in self.joined_addresses().items():
-            write_whole(self.node_config(node), self._node_config_text(node, shape, addresses, metrics_port, address))
+            write_atomically(
+                self.node_config(node), self._node_config_text(node, shape, addresses, metrics_port, address)
+            )
 
     def refuse_joining(self, node: int) -> None:
-        """HomeError if it cannot be a new node of this home's cluster, as far as the home knows."""
+        """Raises HomeError if a new node cannot have this number."""
         if not self.has_cluster():
             raise HomeError(f"{self.path} holds no cluster that a node could join: run `{UP}` first.")
         founders = self._founders()
         if node in founders:
-            raise HomeError(f"n{node} is a node of this cluster from its founding; a new one has a number of its own.")
+            raise HomeError(f"n{node} is a founding node of this cluster; choose an unused number.")
         if not len(founders) < node <= NODE_MAX:
             raise HomeError(f"A new node has a number from {len(founders) + 1} to {NODE_MAX}, not {node}.")
         if self.was_removed(node):
-            raise HomeError(f"n{node} was removed from this cluster, and a number is given once: take another one.")
+            raise HomeError(f"n{node} was removed from this cluster, and numbers are not reused: choose another one.")
 
     def create_joining(self, node: int, address: str) -> None:
-        """What a node needs that asks this home's cluster to be let in; HomeError if it cannot be one."""
+        """Creates the folder and the configuration of a joining node. Raises HomeError if it cannot join."""
         self.refuse_joining(node)
         (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
         other = self._newest_config()
         metrics_port = int(other["metrics"].rpartition(":")[2]) - other["node"] + 1 if "metrics" in other else 0
         text = self._node_config_text(node, self.shape(), self._founders(), metrics_port, address)
-        write_whole(self.node_config(node), text)
+        write_atomically(self.node_config(node), text)
 
     def founding_nodes(self) -> list[int]:
-        """Numbers of the founders, without those that were removed."""
+        """Returns the founding nodes that have not been removed."""
         return [node for node in range(1, self.shape().nodes + 1) if not self.was_removed(node)]
 
     def joining_nodes(self) -> list[int]:
-        """Numbers of this home's nodes that were no founders, without those that were removed."""
+        """Returns the nodes that joined later and have not been removed."""
         founders = self.shape().nodes
         return [node for node in self._configured() if node > founders and not self.was_removed(node)]
 
     def joined_addresses(self) -> dict[int, str]:
-        """`host:port` of each of these."""
+        """Returns the `host:port` of each node that joined later."""
         configs = {node: tomllib.loads(self.node_config(node).read_text()) for node in self.joining_nodes()}
         return {node: str(config["listen"]) for node, config in configs.items()}
 
     def was_removed(self, node: int) -> bool:
-        """Did the node end, for it was removed from its cluster? Also when its folder has been deleted since."""
+        """Returns whether the node was removed from its cluster, even if its folder is gone."""
         return (self.node_folder(node) / "data" / REMOVED).exists() or node in self._remembered()
 
     def remember_removed(self) -> None:
-        """Write down who has the mark of a removed node, for its folder may be deleted."""
+        """Records the removed nodes in the home, because their folders may be deleted."""
         marked = set(self._nodes_with(f"data/{REMOVED}"))
         known = self._remembered()
         if not marked <= known:
-            write_whole(self.removed_file, "".join(f"n{node}\n" for node in sorted(marked | known)))
+            write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(marked | known)))
 
     def _remembered(self) -> set[int]:
         try:
@@ -236,7 +233,7 @@ class Home:
             return set()
 
     def _configured(self) -> list[int]:
-        """Numbers of the nodes that have a configuration here."""
+        """Returns the nodes that have a configuration here."""
         return self._nodes_with("config.toml")
 
     def _nodes_with(self, file: str) -> list[int]:
@@ -272,13 +269,12 @@ class Home:
         )
 
     def _constants_text(self) -> str:
-        """What somebody wrote down to be other than its default, for the nodes to check."""
+        """Returns the user's overrides of constants. The nodes validate them."""
         return f"\n[constants]\n{self.constants_file.read_text()}" if self.constants_file.exists() else ""
 
 
 def default_path() -> Path:
-    """`var` beside manage.py; for an installed txstore the place that the XDG specification gives to a user's data, so
-    that it does not matter where the user starts it."""
+    """Returns `var` next to manage.py, or a folder in the user's XDG data directory if txstore is installed."""
     if not IS_INSTALLED:
         return PROJECT / "var"
     folder = Path(os.environ.get("XDG_DATA_HOME", ""))
@@ -286,16 +282,15 @@ def default_path() -> Path:
 
 
 def module_search(inherited: Mapping[str, str]) -> dict[str, str]:
-    """Variables with which `python -m nodes` finds this project's modules, whatever lies in the current folder. An
-    installed txstore is found without PYTHONPATH."""
+    """Returns the variables that make `python -m nodes` import this project, whatever the current folder holds."""
     paths = filter(None, inherited.get("PYTHONPATH", "").split(os.pathsep))
     paths = [*([] if IS_INSTALLED else [str(PROJECT)]), *map(os.path.abspath, paths)]
     return {"PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"}
 
 
 @contextlib.contextmanager
-def for_the_owner_alone() -> Iterator[None]:
-    """What this process and its children write meanwhile is for the owner alone, like the home."""
+def private_files() -> Iterator[None]:
+    """Sets a umask, so that only the owner can access the files that this process and its children create."""
     before = os.umask(0o077)
     try:
         yield
@@ -303,9 +298,8 @@ def for_the_owner_alone() -> Iterator[None]:
         os.umask(before)
 
 
-def write_whole(path: Path, text: str) -> None:
-    """Write a file that only its owner reads, in one step: a crash or a power loss leaves the old one, or none. What is
-    written is there for good when this returns."""
+def write_atomically(path: Path, text: str) -> None:
+    """Writes a file atomically and durably, with mode 0600."""
     fresh = path.with_name(f"{path.name}.new")
     fresh.unlink(missing_ok=True)
     with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
@@ -325,6 +319,6 @@ def _table(addresses: dict[int, str]) -> str:
 
 
 def _quoted(path: Path) -> str:
-    """A TOML basic string."""
+    """Returns the path as a TOML string."""
     text = str(path).replace("\\", "\\\\").replace('"', '\\"')
     return f'"{text}"'

@@ -1,6 +1,6 @@
-"""Variables that may hold a password, read from files: `NAME_FILE` names the file whose text is the value of `NAME`.
+"""Reads secret settings from files: `NAME_FILE` names the file that holds the value of `NAME`.
 
-So an engine can hand secrets over as files, and none stands in a container's environment for everybody to look at.
+This keeps passwords out of a container's environment, where others could read them.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ NAMES = ("DATABASE_URL", "TXSTORE_BROKER_URL", "TXSTORE_CACHE_URL", "TXSTORE_NOT
 
 
 def with_files(environment: Mapping[str, str]) -> dict[str, str]:
-    """The environment with what the files say; ImproperlyConfigured where one cannot be read, or both are set."""
+    """Returns the environment plus the files' values. Raises ImproperlyConfigured for a bad or duplicate setting."""
     found = dict(environment)
     for name in NAMES:
         if file := environment.get(f"{name}_FILE"):
             if environment.get(name):
-                raise ImproperlyConfigured(f"{name} and {name}_FILE are both set: one of them has to go.")
+                raise ImproperlyConfigured(f"{name} and {name}_FILE are both set: unset one of them.")
             try:
                 found[name] = Path(file).read_text().strip()
             except (OSError, UnicodeDecodeError) as error:

@@ -1,4 +1,4 @@
-"""How the admin looks (django-unfold); its navigation begins with the pages of the watch."""
+"""Configures the admin's theme, django-unfold."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""`make demo`: a bank on the running cluster, a node killed under load, and the proof that no money was lost."""
+"""`make demo` runs a bank on the cluster, kills a node under load, and proves that no money was lost."""

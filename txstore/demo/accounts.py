@@ -17,33 +17,33 @@ COUNTS_A_REQUEST = 500
 DDL_S = 60.0
 PREFIX = "demo_"
 
-Tell = Callable[[str, int, int], None]
-"""Told (what is being done, done, of how many) while the bank is prepared."""
+OnProgress = Callable[[str, int, int], None]
+"""Receives the progress: the current step, the rows done, and the total."""
 
 
 def windows(last: int, size: int) -> Iterator[tuple[int, int]]:
-    """[first, end) over 1..last."""
+    """Splits 1..last into half-open ranges of `size` numbers."""
     return ((first, min(first + size, last + 1)) for first in range(1, last + 1, size))
 
 
-def prepare(cluster: Cluster, accounts: int, tell: Tell) -> None:
-    """The tables as a run begins with them."""
+def prepare(cluster: Cluster, accounts: int, report: OnProgress) -> None:
+    """Puts both tables into their initial state."""
     for statement in ("DROP TABLE IF EXISTS demo_ledger", *bank.tables(PREFIX)):
         cluster.execute(statement, timeout=DDL_S)
-    _remove(cluster, accounts, tell)
-    _fill(cluster, accounts, tell)
+    _remove(cluster, accounts, report)
+    _fill(cluster, accounts, report)
 
 
-def _remove(cluster: Cluster, above: int, tell: Tell) -> None:
-    """The accounts of a larger run."""
+def _remove(cluster: Cluster, above: int, report: OnProgress) -> None:
+    """Deletes the extra accounts that a larger run left behind."""
     last = cluster.query("SELECT MAX(id) FROM demo_accounts")[0][0] or 0
     for first, end in windows(last - above, CLEAR_ROWS):
         cluster.execute("DELETE FROM demo_accounts WHERE id >= $1 AND id < $2", [above + first, above + end])
-        tell("removing accounts of a larger run", end - 1, last - above)
+        report("removing accounts of a larger run", end - 1, last - above)
 
 
-def _fill(cluster: Cluster, accounts: int, tell: Tell) -> None:
-    """Every account with START."""
+def _fill(cluster: Cluster, accounts: int, report: OnProgress) -> None:
+    """Makes sure that every account exists and holds START."""
     parts = list(windows(accounts, LOAD_ROWS))
     for place in range(0, len(parts), COUNTS_A_REQUEST):
         some = parts[place : place + COUNTS_A_REQUEST]
@@ -52,11 +52,11 @@ def _fill(cluster: Cluster, accounts: int, tell: Tell) -> None:
                 _mend(cluster, first, end, there)
             elif not there:
                 _insert(cluster, list(range(first, end)))
-            tell("loading accounts", end - 1, accounts)
+            report("loading accounts", end - 1, accounts)
 
 
 def _counts(cluster: Cluster, parts: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Of each window: how many accounts there are, and how many of them have START."""
+    """Returns, for each range, how many accounts exist and how many of them hold START."""
     count = "SELECT COUNT(*) FROM demo_accounts WHERE id >= $1 AND id < $2"
     listed = [
         statement

@@ -1,7 +1,4 @@
-"""What the transfers amount to, second by second: throughput, latency, and what a killed node did to them.
-
-Pure: it is given what the clients were told, and the times of what happened.
-"""
+"""Computes throughput and latency for each second of the demo, and the effect of killing a node."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED
-from txstore.demo.traffic import Told
+from txstore.demo.traffic import Receipt
 
 BEFORE_S, DIP_S = 5, 10
 BACK_SHARE = 0.8
@@ -18,13 +15,13 @@ BACK_SHARE = 0.8
 
 @dataclass
 class Second:
-    """The transfers that ended in one second; latencies in milliseconds."""
+    """Counts the transfers that ended in one second."""
 
     committed: int = 0
     latencies_ms: list[float] = field(default_factory=list)
 
     def quantile_ms(self, share: float) -> float:
-        """0 when nothing was committed."""
+        """Returns a latency quantile, or 0 if nothing was committed."""
         ranked = sorted(self.latencies_ms)
         return ranked[int(len(ranked) * share)] if ranked else 0.0
 
@@ -39,7 +36,7 @@ class Gauge:
         self.refused: Counter[str] = Counter()
         self._commits: list[float] = []
 
-    def add(self, told: list[Told]) -> None:
+    def add(self, told: list[Receipt]) -> None:
         for each in told:
             if each.outcome == HAPPENED:
                 self._add_commit(each)
@@ -49,15 +46,15 @@ class Gauge:
                 self.unknown += 1
 
     def reach(self, now: float) -> None:
-        """Seconds in which nothing ended are there too."""
+        """Adds empty seconds up to `now`."""
         while len(self.seconds) <= int(now - self.begun):
             self.seconds.append(Second())
 
     def per_second(self) -> list[int]:
-        """Commits of each whole second."""
+        """Returns the commits of each completed second."""
         return [second.committed for second in self.seconds[:-1]]
 
-    def _add_commit(self, told: Told) -> None:
+    def _add_commit(self, told: Receipt) -> None:
         self.reach(told.ended)
         second = self.seconds[max(0, int(told.ended - self.begun))]
         second.committed += 1
@@ -66,9 +63,9 @@ class Gauge:
         self.retried += told.attempts > 1
         self._commits.append(told.ended)
 
-    def dip(self, struck: float, ended: float) -> Dip:
-        """What a kill at `struck` did, up to `ended`; both times of time.monotonic()."""
-        at = int(struck - self.begun)
+    def dip(self, killed_at: float, ended: float) -> Dip:
+        """Measures the effect of a kill at `killed_at`, up to `ended`. Both are monotonic times."""
+        at = int(killed_at - self.begun)
         rates = self.per_second()
         known = rates[max(0, at - BEFORE_S) : at] or [0]
         before = sum(known) / len(known)
@@ -77,16 +74,16 @@ class Gauge:
         back = next(
             (place for place, rate in enumerate(after) if rate >= BACK_SHARE * before and place > (low or 0)), None
         )
-        commits = sorted([struck, *(commit for commit in self._commits if struck < commit < ended), ended])
+        commits = sorted([killed_at, *(commit for commit in self._commits if killed_at < commit < ended), ended])
         gap = max((later - earlier for earlier, later in pairwise(commits)), default=0.0)
         return Dip(before, min(after[: DIP_S if back is None else back + 1], default=0), gap, low is not None, back)
 
 
 @dataclass(frozen=True)
 class Dip:
-    """`before`: transfers a second until then; `slowest`: those of the slowest second until it was back; `gap_s`: the
-    longest time without a commit; `fell`: below BACK_SHARE of `before`; `back_s`: seconds until that was reached again,
-    None if it was not."""
+    """Describes the drop in throughput after a kill. `before` and `slowest` are transfers per second, and `gap_s` is
+    the longest time without a commit. If throughput `fell` below BACK_SHARE of `before`, it recovered after `back_s`
+    seconds (None if it never did)."""
 
     before: float
     slowest: int
@@ -99,8 +96,8 @@ class Dip:
             f"Before the kill {self.before:,.0f} transfers/s. After it {self.gap_s:.2f} s at most without a commit; "
         )
         if not self.fell:
-            return f"{words}no second was below {BACK_SHARE:.0%} of what it was before."
+            return f"{words}no second was below {BACK_SHARE:.0%} of the earlier rate."
         words += f"the slowest second had {self.slowest:,}, and "
         if self.back_s is None:
-            return f"{words}{BACK_SHARE:.0%} of what it was before was not reached again in this time."
-        return f"{words}{self.back_s} s after the kill it was back at {BACK_SHARE:.0%} of what it was before."
+            return f"{words}{BACK_SHARE:.0%} of the earlier rate was not reached again in this time."
+        return f"{words}{self.back_s} s after the kill it was back at {BACK_SHARE:.0%} of the earlier rate."

@@ -1,11 +1,4 @@
-"""The proof at the end: what the ledger says, what the accounts have and what the clients were told must agree.
-
-Everything is read on one snapshot; the judgement is a pure function.
-
-*Judged*: all money is there; each balance is what it was plus its ledger entries; each acknowledged transfer is in the
-ledger, just as it was asked for; each that did not happen is not; unknown ones agree with their fate; the ledger holds
-nothing else.
-"""
+"""Checks on one snapshot that the ledger, the balances and the clients' answers agree. `judge` lists the claims."""
 
 from __future__ import annotations
 
@@ -18,13 +11,13 @@ from nodes.client import Cluster
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
 from nodes.requests import Request, Statement
 from txstore.demo.accounts import START, windows
-from txstore.demo.traffic import Told
+from txstore.demo.traffic import Receipt
 
 WINDOW_ROWS = 5_000
 
 
 class Books(NamedTuple):
-    """The bank on one snapshot: account -> balance, and the rows of the ledger."""
+    """Holds the balances by account and the ledger's rows, as of one snapshot."""
 
     balances: dict[int, int]
     ledger: list[Transfer]
@@ -33,7 +26,7 @@ class Books(NamedTuple):
 
 @dataclass
 class Claim:
-    """One thing that must hold: in words, with what contradicts it."""
+    """States one thing that must hold, and lists the evidence against it."""
 
     words: str
     against: list[str] = field(default_factory=list)
@@ -44,7 +37,7 @@ class Claim:
 
 
 def read(cluster: Cluster, accounts: int, last_number: int) -> Books:
-    """All of it at one timestamp. Raises StoreError; RuntimeError if rows lie outside of what was read."""
+    """Reads the bank on one snapshot. Raises StoreError, or RuntimeError if the tables have foreign rows."""
     account_parts = list(windows(accounts, WINDOW_ROWS))
     ledger_parts = list(windows(last_number, WINDOW_ROWS))
     listed = [
@@ -68,8 +61,8 @@ def read(cluster: Cluster, accounts: int, last_number: int) -> Books:
     return Books(balances, ledger, reply.ts)
 
 
-def judge(books: Books, accounts: int, told: list[Told], settled: int) -> list[Claim]:
-    """Every claim, whether it holds or not. `settled`: of how many `told` the outcome was learnt afterwards."""
+def judge(books: Books, accounts: int, told: list[Receipt], settled: int) -> list[Claim]:
+    """Evaluates all claims. `settled` counts the transfers whose outcome had to be looked up afterwards."""
     entries = {entry.number: entry for entry in books.ledger}
     by_outcome = {outcome: [each for each in told if each.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)}
     wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), START), books.balances, books.ledger)
@@ -100,7 +93,7 @@ def judge(books: Books, accounts: int, told: list[Told], settled: int) -> list[C
     ]
 
 
-def _missing(entries: dict[int, Transfer], acknowledged: Iterable[Told]) -> list[str]:
+def _missing(entries: dict[int, Transfer], acknowledged: Iterable[Receipt]) -> list[str]:
     return [
         f"{each.transfer} ({each.key}), the ledger has {entries.get(each.transfer.number)}"
         for each in acknowledged
@@ -108,6 +101,6 @@ def _missing(entries: dict[int, Transfer], acknowledged: Iterable[Told]) -> list
     ]
 
 
-def _unasked(ledger: list[Transfer], told: list[Told]) -> list[str]:
+def _unasked(ledger: list[Transfer], told: list[Receipt]) -> list[str]:
     asked = {each.transfer for each in told}
     return [str(entry) for entry in ledger if entry not in asked]

@@ -1,4 +1,4 @@
-"""What the demo shows: a live picture on a terminal, a line a second anywhere else; the proof at the end."""
+"""Displays the demo: a live picture on a terminal, or else one line per second, and then the proof."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rich.panel import Panel
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from txstore.demo.accounts import Tell
+from txstore.demo.accounts import OnProgress
 from txstore.demo.gauge import Gauge
 from txstore.demo.proof import Claim
 
@@ -22,12 +22,12 @@ CONTRADICTIONS_SHOWN = 5
 
 
 class Screen:
-    """One console; `events` are (seconds since the beginning, words), `struck_s` the second of the kill."""
+    """Draws on one console. `events` holds (seconds since the start, text), and `killed_s` the time of the kill."""
 
     def __init__(self, console: Console) -> None:
         self.console = console
         self.events: list[tuple[float, str]] = []
-        self.struck_s: float | None = None
+        self.killed_s: float | None = None
         self._live: Live | None = None
         self._lines = 0
         self._events_told = 0
@@ -39,22 +39,22 @@ class Screen:
         self.events.append((at_s, escape(words)))
 
     @contextmanager
-    def progress(self) -> Iterator[Tell]:
-        """A bar for each thing that is done; gives the function that is told of the progress."""
+    def progress(self) -> Iterator[OnProgress]:
+        """Shows a progress bar for each step, and yields the function that updates the bars."""
         columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
         with Progress(*columns, console=self.console) as progress:
             tasks: dict[str, Any] = {}
 
-            def tell(words: str, done: int, total: int) -> None:
+            def report(words: str, done: int, total: int) -> None:
                 if words not in tasks:
                     tasks[words] = progress.add_task(words)
                 progress.update(tasks[words], completed=done, total=total)
 
-            yield tell
+            yield report
 
     @contextmanager
     def live(self) -> Iterator[None]:
-        """While it is open, `draw` shows the picture that it is given."""
+        """Makes `draw` update a live picture during the block, if the output is a terminal."""
         if not self.console.is_terminal:
             yield
             return
@@ -62,7 +62,7 @@ class Screen:
             yield
 
     def draw(self, gauge: Gauge, nodes: list[str], seconds: float) -> None:
-        """`nodes`: a line about each; `seconds`: how long the run takes."""
+        """Shows the current state. `nodes` has lines about the nodes, and `seconds` is the length of the run."""
         if self._live is not None:
             self._live.update(self._picture(gauge, nodes, seconds))
             return
@@ -99,7 +99,7 @@ class Screen:
         shown = rates[-width:]
         most = max(shown, default=0) or 1
         chart = "".join(BARS[min(7, rate * 8 // (most + 1))] if rate else " " for rate in shown)
-        place = -1 if self.struck_s is None else int(self.struck_s) - (len(rates) - len(shown))
+        place = -1 if self.killed_s is None else int(self.killed_s) - (len(rates) - len(shown))
         arrow = " " * place + "[red]▲ kill -9[/]" if place >= 0 else ""
         events = "\n".join(f"{at_s:5.1f} s  {words}" for at_s, words in self.events[-8:])
         parts: list[RenderableType] = [figures, f"[cyan]{chart}[/] up to {most:,}/s", arrow, *nodes, events]

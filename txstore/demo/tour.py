@@ -1,7 +1,4 @@
-"""The demo from beginning to end: bank, traffic, a killed node, proof.
-
-*Left out*: what is asked of the user and the exit status (`management/commands/demo.py`).
-"""
+"""Runs the demo's stages. `management/commands/demo.py` asks the user and sets the exit status."""
 
 from __future__ import annotations
 
@@ -16,15 +13,15 @@ from txstore.config.home import Home
 from txstore.demo import accounts, proof, victim
 from txstore.demo.gauge import Gauge
 from txstore.demo.screen import Screen
-from txstore.demo.traffic import Told, Traffic, settle
+from txstore.demo.traffic import Receipt, Traffic, settle
 
-KILL_AT, KILL_BY = 0.4, 0.7  # of the time: when a node is killed, and until when it is tried
+KILL_AT, KILL_BY = 0.4, 0.7  # the demo tries to kill a node between these fractions of the run
 TURN_S, LOOK_S = 0.125, 0.5
 SETTLE_S, PROOF_S = 30.0, 60.0
 
 
 @dataclass(frozen=True)
-class Wishes:
+class Options:
     accounts: int
     seconds: float
     clients: int
@@ -32,7 +29,7 @@ class Wishes:
 
 
 class Watch:
-    """Looks at the nodes in a thread of its own, and keeps what it saw last; None before the first answer."""
+    """Polls the cluster's status in a thread. `status` is None until the first answer."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.status: dict[str, Any] | None = None
@@ -64,73 +61,73 @@ class Watch:
 
 
 class Tour:
-    """One run on one home."""
+    """Runs the demo once."""
 
-    def __init__(self, home: Home, cluster: Cluster, screen: Screen, wishes: Wishes) -> None:
-        self.home, self.cluster, self.screen, self.wishes = home, cluster, screen, wishes
-        self.struck = 0.0
+    def __init__(self, home: Home, cluster: Cluster, screen: Screen, options: Options) -> None:
+        self.home, self.cluster, self.screen, self.options = home, cluster, screen, options
+        self.killed_at = 0.0
         self._killed: victim.Victim | None = None
         self._is_back = False
 
     def load(self) -> None:
-        with self.screen.progress() as tell:
-            accounts.prepare(self.cluster, self.wishes.accounts, tell)
+        with self.screen.progress() as report:
+            accounts.prepare(self.cluster, self.options.accounts, report)
 
-    def move(self) -> list[Told]:
-        """The transfers; ends early at Ctrl-C. What the clients were told."""
-        traffic, watch = Traffic(self.cluster, self.wishes.accounts, self.wishes.clients), Watch(self.cluster)
+    def move(self) -> list[Receipt]:
+        """Runs transfers until the time is up or Ctrl-C is pressed. Returns the clients' results."""
+        traffic, watch = Traffic(self.cluster, self.options.accounts, self.options.clients), Watch(self.cluster)
         gauge = Gauge(time.monotonic())
         traffic.start()
         try:
             with self.screen.live():
                 self._run(traffic, watch, gauge)
         except KeyboardInterrupt:
-            self.screen.say("Stopped early. What was done until now is proved; Ctrl-C again ends at once.")
+            self.screen.say("Stopped early. The proof covers the transfers so far; press Ctrl-C again to quit.")
         finally:
             ended = time.monotonic()
             traffic.stop()
             watch.stop()
         if self._killed is not None:
-            self.screen.say(str(gauge.dip(self.struck, ended)))
+            self.screen.say(str(gauge.dip(self.killed_at, ended)))
         return traffic.told
 
-    def prove(self, told: list[Told]) -> bool:
-        """Does it hold? Raises StoreError when the bank cannot be read."""
+    def prove(self, told: list[Receipt]) -> bool:
+        """Returns whether the proof holds. Raises StoreError if the bank cannot be read."""
         self.screen.say("The proof, on one snapshot:")
         unknown = sum(each.outcome == UNKNOWN for each in told)
         settled = settle(self.cluster, told, SETTLE_S)
         last = max((each.transfer.number for each in told), default=0)
         books = self._read(last)
-        claims = proof.judge(books, self.wishes.accounts, settled, unknown)
+        claims = proof.judge(books, self.options.accounts, settled, unknown)
         self.screen.prove(claims)
         return all(claim.holds for claim in claims)
 
     def _run(self, traffic: Traffic, watch: Watch, gauge: Gauge) -> None:
-        seen, kills = 0, self.wishes.kills
-        while (now := time.monotonic()) < gauge.begun + self.wishes.seconds:
+        seen, kills = 0, self.options.kills
+        while (now := time.monotonic()) < gauge.begun + self.options.seconds:
             fresh = traffic.told[seen:]
             seen += len(fresh)
             gauge.add(fresh)
             gauge.reach(now)
-            if kills and now >= gauge.begun + self.wishes.seconds * KILL_AT:
+            if kills and now >= gauge.begun + self.options.seconds * KILL_AT:
                 kills = not self._kill(now - gauge.begun)
             self._look_for_return(now - gauge.begun)
-            self.screen.draw(gauge, watch.lines(), self.wishes.seconds)
+            self.screen.draw(gauge, watch.lines(), self.options.seconds)
             time.sleep(TURN_S)
         gauge.add(traffic.told[seen:])
 
     def _kill(self, at_s: float) -> bool:
-        """False if it is to be tried again."""
+        """Tries to kill a node. Returns False if the caller should try again."""
         try:
             found = victim.find(self.home, self.cluster.status(timeout=2.0))
-            self.struck = time.monotonic()
+            self.killed_at = time.monotonic()
             found.kill()
         except (victim.NoVictim, StoreError) as error:
-            if at_s < self.wishes.seconds * KILL_BY:
+            if at_s < self.options.seconds * KILL_BY:
                 return False
             self.screen.happened(at_s, f"no node was killed: {error}")
             return True
-        self._killed, self.screen.struck_s = found, at_s
+        self._killed, self.screen.killed_s = found, at_s
         self.screen.happened(at_s, f"kill -9 of n{found.node}, process {found.pid}, which led {found.led} groups")
         return True
 
@@ -143,11 +140,11 @@ class Tour:
             self.screen.happened(at_s, f"`up` has started n{self._killed.node} again, as process {pid}")
 
     def _read(self, last: int) -> proof.Books:
-        """The last groups may still be without a leader."""
+        """Reads the bank with retries, because some groups may still lack a leader."""
         deadline = time.monotonic() + PROOF_S
         while True:
             try:
-                return proof.read(self.cluster, self.wishes.accounts, last)
+                return proof.read(self.cluster, self.options.accounts, last)
             except StoreError as error:
                 if not error.info.retryable or time.monotonic() > deadline:
                     raise

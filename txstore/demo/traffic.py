@@ -1,7 +1,7 @@
-"""The clients of the demo: threads that move money without a pause, and what each of them was told.
+"""Runs the demo's clients, which are threads that move money without a pause and record each result.
 
-*Invariant*: a transfer's number belongs to one client and is used once, so the ledger can be compared with what was
-told: the n-th of client k (from 0) of K has the number n * K + k + 1.
+*Invariant*: each transfer has a unique number, so the ledger can be compared with the results. Transfer n of client k
+out of K, both counted from 0, has the number n * K + k + 1.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ TIMEOUT_MS = 10_000
 RETRY_S = 0.05
 
 
-class Told(NamedTuple):
-    """What a client was told of one transfer. `outcome` as in nodes.errors; times are seconds of time.monotonic();
-    `key`: the transfer's idempotency key; `code` of the error, "" for a commit."""
+class Receipt(NamedTuple):
+    """Records the answer to one transfer. `key` is its idempotency key, `code` is the error code ("" for a commit), and
+    the times are monotonic seconds."""
 
     transfer: Transfer
     outcome: str
@@ -36,10 +36,10 @@ class Told(NamedTuple):
 
 
 class Traffic:
-    """All clients; `told` grows while they run and is in order of the ends, but for a hair."""
+    """Runs all clients. They append their results to `told`, roughly in the order of completion."""
 
     def __init__(self, cluster: Cluster, accounts: int, clients: int) -> None:
-        self.told: list[Told] = []
+        self.told: list[Receipt] = []
         self._cluster, self._accounts = cluster, accounts
         self._over = threading.Event()
         self._threads = [
@@ -68,23 +68,22 @@ class Traffic:
             if told.code:
                 self._over.wait(RETRY_S)
 
-    def _transfer(self, transfer: Transfer) -> Told:
+    def _transfer(self, transfer: Transfer) -> Receipt:
         begun, key = time.monotonic(), str(uuid4())
         try:
             reply = self._cluster.submit(Request(transfer.statements(PREFIX), TIMEOUT_MS, key=key))
         except StoreError as error:
-            return Told(transfer, error.info.outcome, key, begun, time.monotonic(), code=error.info.code)
-        return Told(transfer, HAPPENED, key, begun, time.monotonic(), reply.attempts)
+            return Receipt(transfer, error.info.outcome, key, begun, time.monotonic(), code=error.info.code)
+        return Receipt(transfer, HAPPENED, key, begun, time.monotonic(), reply.attempts)
 
 
-def settle(cluster: Cluster, told: list[Told], seconds: float) -> list[Told]:
-    """The same, with the outcome of each unknown one: its key is fenced, so it is committed or never will be. What
-    could not be learnt within the seconds stays unknown."""
+def settle(cluster: Cluster, told: list[Receipt], seconds: float) -> list[Receipt]:
+    """Resolves unknown outcomes by fencing their keys. Those that are not resolved within `seconds` stay unknown."""
     deadline = time.monotonic() + seconds
     return [_settled(cluster, each, deadline) if each.outcome == UNKNOWN else each for each in told]
 
 
-def _settled(cluster: Cluster, told: Told, deadline: float) -> Told:
+def _settled(cluster: Cluster, told: Receipt, deadline: float) -> Receipt:
     left = deadline - time.monotonic()
     if left <= 0:
         return told

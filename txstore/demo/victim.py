@@ -1,7 +1,7 @@
-"""The node that is killed: only one that this home's `up` started and will start again, and that the rest can spare.
+"""Chooses the node to kill. This home's `up` must be able to restart it, and the cluster to work without it.
 
-*Invariant*: the signal goes to a process that at that moment is a child of the running `up` and runs this node's
-configuration; a pid file alone is never believed.
+*Invariant*: the victim is a child of the running `up` and runs this node's configuration. A pid file alone is not
+trusted.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import Any
 from txstore.config.home import UP, Home, HomeError
 from txstore.machine import up
 
-MAJORITY_OF = 3  # replicas that a group needs, so that the rest goes on without one of them
+MAJORITY_OF = 3  # a group needs this many replicas to survive the loss of one
 
 
 class NoVictim(Exception):
-    """No node may be killed; the words say why."""
+    """No node may be killed. The message says why."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Victim:
     led: int
 
     def kill(self) -> None:
-        """kill -9. NoVictim if the process has ended meanwhile."""
+        """Sends SIGKILL. Raises NoVictim if the process has already exited."""
         try:
             os.kill(self.pid, signal.SIGKILL)
         except ProcessLookupError as error:
@@ -39,7 +39,7 @@ class Victim:
 
 
 def find(home: Home, status: dict[str, Any]) -> Victim:
-    """The node that leads most groups. NoVictim when none may be killed."""
+    """Returns the node that leads the most groups. Raises NoVictim if none may be killed."""
     supervisor = _supervisor(home)
     replicas = home.shape().replicas
     if replicas < MAJORITY_OF:
@@ -47,7 +47,7 @@ def find(home: Home, status: dict[str, Any]) -> Victim:
     down = [node["name"] for node in status["nodes"] if not node["up"]]
     leaderless = [group["group"] for group in status["groups"] if not group["leader"]]
     if down or leaderless:
-        raise NoVictim(f"not all is well as it is: {', '.join([*down, *leaderless])} without a node or leader")
+        raise NoVictim(f"these nodes or groups are already down: {', '.join([*down, *leaderless])}")
     leaders = [group["leader"] for group in status["groups"]]
     nodes = sorted((node["node"] for node in status["nodes"]), key=leaders.count, reverse=True)
     for node in nodes:
@@ -58,7 +58,7 @@ def find(home: Home, status: dict[str, Any]) -> Victim:
 
 
 def pid_of(home: Home, node: int) -> int:
-    """The process that the node's pid file names; 0 while there is none."""
+    """Returns the pid in the node's pid file, or 0."""
     try:
         return int((home.node_folder(node) / "pid").read_text())
     except (OSError, ValueError):
@@ -66,7 +66,7 @@ def pid_of(home: Home, node: int) -> int:
 
 
 def _supervisor(home: Home) -> int:
-    """The pid of the `up` that runs on this home and starts nodes again."""
+    """Returns the pid of this home's `up`. Raises NoVictim if nothing would restart a node."""
     try:
         up.refuse_running(home)
     except HomeError:

@@ -1,4 +1,4 @@
-"""Django's own database as programs meet it at their start: does it answer, is it migrated."""
+"""Checks at start-up that Django's database is reachable and migrated."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ logger = logging.getLogger(__name__)
 
 
 def refuse_unreachable() -> None:
-    """HomeError, in words, when DATABASE_URL leads to no database that can be used. SQLite's file may not be there yet:
-    nothing is asked of it."""
+    """Raises HomeError if the database in DATABASE_URL is unusable. SQLite's file need not exist yet."""
     if connection.vendor == "sqlite":
         return
     try:
@@ -40,24 +39,23 @@ def refuse_newer() -> None:
             raise HomeError(f"{words}: start the version of txstore that wrote it.")
 
 
-def write_ahead() -> None:
-    """Have SQLite write its file ahead (WAL), and the file remember it: readers and writers do not wait for each other
-    then, and a commit syncs once. (Measured, four processes that only write: 4 times the transactions.) Whoever asks
-    for it while others use the file may find it locked, so this is not for every connection."""
+def enable_wal() -> None:
+    """Switches SQLite's file to WAL mode, which gave four writing processes four times the throughput. The file keeps
+    the mode. Switching may fail while others use the file, so it is not done for every connection."""
     if connection.vendor == "sqlite":
         with connection.cursor() as cursor:
             cursor.execute("PRAGMA journal_mode=WAL")
 
 
 def close_connections() -> None:
-    """Close this thread's connection, and the pool if there is one."""
+    """Closes this thread's connection, and the pool if there is one."""
     connection.close()
     if getattr(connection, "pool", None):
         connection.close_pool()
 
 
 def wait_until_migrated() -> None:
-    """Return when every migration of every app is applied; says once what it waits for."""
+    """Blocks until all migrations are applied, and logs what it waits for."""
     said = ""
     while waits_for := _unready():
         if waits_for != said:
@@ -68,7 +66,7 @@ def wait_until_migrated() -> None:
 
 
 def _unready() -> str:
-    """What is missing, or "". The names of migrations are enough: loading all of them costs memory that stays."""
+    """Returns what is missing, or "". It compares only names, because loading the migrations costs memory."""
     try:
         applied = set(MigrationRecorder(connection).applied_migrations())
     except (DatabaseError, InterfaceError) as error:

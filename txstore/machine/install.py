@@ -1,7 +1,7 @@
-"""Installs packages with pip and shows how far it is: `python -m txstore.machine.install requirements.txt`.
+"""Installs packages with pip and shows the progress: `python -m txstore.machine.install requirements.txt`.
 
-pip says each package that it collects and then, in one line, all that it installs; how many of these are there is seen
-in the folder that they go to. After a failure the end of what it said is shown.
+pip prints each download but not each installation, so this module counts the packages in the target folder. After a
+failure it shows the end of pip's output.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PIP = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "-
 
 
 class Progress:
-    """What pip has done, told by its lines and by the folder `site`."""
+    """Derives pip's progress from its output and from the folder `site`."""
 
     def __init__(self, requirements: Path, site: Path) -> None:
         self._site, self._before = site, self._installed(site)
@@ -49,7 +49,7 @@ class Progress:
 
 
 def install(requirements: Path, steps: Steps) -> int:
-    """pip's exit status."""
+    """Runs pip and returns its exit status."""
     progress = Progress(requirements, Path(sysconfig.get_path("purelib")))
     command = [*PIP, "-r", str(requirements)]
     last: deque[str] = deque(maxlen=SHOWN_AFTER_FAILURE)
@@ -76,7 +76,7 @@ def install(requirements: Path, steps: Steps) -> int:
 
 
 def _read(pip: subprocess.Popen[str], lines: queue.SimpleQueue[str | None]) -> None:
-    """Every line, then None."""
+    """Queues each line of pip's output, and then None."""
     assert pip.stdout is not None, "it was asked for"
     for line in pip.stdout:
         lines.put(line.rstrip())

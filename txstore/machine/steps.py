@@ -1,7 +1,7 @@
-"""Says what is being done and for how long: in one line that changes on a terminal, in plain lines in a log.
+"""Shows the current step and its duration, in one changing line on a terminal, or in plain lines in a log.
 
-*Invariant*: a log gets no control characters, and a line at most every LOG_EVERY_S while a step goes on.
-*Left out*: anything but the standard library, for the installation of the packages is shown with this.
+*Invariants*: a log gets no control characters, and at most one line every LOG_EVERY_S during a step. This module uses
+only the standard library, because it runs before the packages are installed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ CLEAR = "\r\x1b[K"
 
 
 class Steps:
-    """One step at a time; each has a name, and details that change."""
+    """Shows one step at a time. A step has a name, and details that change."""
 
     def __init__(self, out: TextIO, now: Callable[[], float] = time.monotonic) -> None:
         self._out, self._now = out, now
@@ -27,7 +27,7 @@ class Steps:
         self._began = self._logged = 0.0
 
     def show(self, name: str, detail: str = "") -> None:
-        """This is being done now. Another name ends the step before."""
+        """Shows the current step. A new name ends the previous step."""
         if name != self._name:
             self.end()
             self._name, self._began, self._logged = name, self._now(), -LOG_EVERY_S
@@ -40,14 +40,14 @@ class Steps:
             self._write(self._line() + "\n")
 
     def end(self) -> None:
-        """The step is done: its time stays on the screen."""
+        """Ends the step, and leaves its duration on the screen."""
         if self._name:
             self._detail = ""
             self._write((CLEAR if self._is_live else "") + self._line() + ", done\n")
         self._name = ""
 
     def say(self, words: str) -> None:
-        """A line of its own, which stays."""
+        """Prints a permanent line."""
         self._write((CLEAR if self._is_live and self._name else "") + words + "\n")
 
     def _line(self) -> str:
@@ -58,6 +58,6 @@ class Steps:
         try:
             self._out.write(text)
             self._out.flush()
-        except OSError as error:  # a log on a full disk must not end what it tells of
+        except OSError as error:  # a full disk must not stop the program just because of its log
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise

@@ -1,10 +1,9 @@
-"""What `make up` starts: the nodes, the web server, a Celery worker and beat, on this machine, on one home.
+"""Defines what `make up` starts: the nodes, the web server, a Celery worker and beat.
 
-It decides from the environment what is wanted, refuses what does not fit before anything is changed, prepares the
-home and hands the programs to the supervisor.
+It reads the options from the environment, and refuses wrong ones before it changes anything.
 
-*Invariants*: one `up` per home (a lock on `up.pid`, which the kernel gives back whatever ends the process); a home
-keeps the shape it was made with; all of it listens on 127.0.0.1.
+*Invariants*: only one `up` runs on a home, because it locks `up.pid`. A home keeps the shape that it was created with.
+Every program listens on 127.0.0.1.
 """
 
 from __future__ import annotations
@@ -31,17 +30,17 @@ ENGINES = ("sqlite",)
 NODES_MAX, SHARDS_MAX, PORT_MAX = 5, 999, 65_535
 FIRST_NODE_PORT = 7101
 METRICS_PORT_OFFSET = 2000
-# Ports of a home whose `up` was killed a moment ago are free at once, but not in the same instant.
+# After an `up` is killed, the kernel needs a moment to release its ports.
 PORT_GRACE_S = 1.0
 BACK_OFF_S_MAX = 30.0
 MUST_NOT_RUN = 3  # the exit status of a node that was removed from its cluster, or is a stranger in it
-# They tell a program that is started alone where its cluster is; `up` makes a cluster of its own.
+# These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 FOR_LONE_PROGRAMS = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
 
 
 @dataclass(frozen=True)
-class Wish:
-    """What the environment asks for; `restart_s` None: a node that ended stays down."""
+class Options:
+    """Holds the options from the environment. With `restart_s` None, a node that exits stays down."""
 
     shape: Shape
     web_port: int
@@ -53,41 +52,41 @@ class Wish:
         return {node: f"127.0.0.1:{self.node_port + node - 1}" for node in range(1, self.shape.nodes + 1)}
 
 
-def wish_from(environment: Mapping[str, str], home: Home) -> Wish:
-    """Read and check the variables. A count that is not named is the home's own, or the default for a new home."""
+def options_from(environment: Mapping[str, str], home: Home) -> Options:
+    """Reads and validates the variables. An unset count comes from the home, or is the default for a new home."""
     for name in FOR_LONE_PROGRAMS:
         if environment.get(name):
             raise HomeError(f"{name} is for programs that are started one by one; up starts its own nodes: unset it.")
     kept = home.shape() if home.exists() else Shape()
-    nodes = _whole(environment, "TXSTORE_NODES", kept.nodes, 1, NODES_MAX)
+    nodes = _integer(environment, "TXSTORE_NODES", kept.nodes, 1, NODES_MAX)
     shape = Shape(
         nodes=nodes,
-        shards=_whole(environment, "TXSTORE_SHARDS", kept.shards, 1, SHARDS_MAX),
-        replicas=_whole(environment, "TXSTORE_REPLICAS", kept.replicas, 1, NODES_MAX),
+        shards=_integer(environment, "TXSTORE_SHARDS", kept.shards, 1, SHARDS_MAX),
+        replicas=_integer(environment, "TXSTORE_REPLICAS", kept.replicas, 1, NODES_MAX),
         engine=environment.get("TXSTORE_ENGINE") or kept.engine,
     )
     _refuse_shape(shape, kept, home)
-    wish = Wish(
+    options = Options(
         shape=shape,
-        web_port=_whole(environment, "TXSTORE_WEB_PORT", 8000, 1, PORT_MAX),
-        node_port=_whole(environment, "TXSTORE_NODE_PORT", FIRST_NODE_PORT, 1, PORT_MAX - nodes + 1),
+        web_port=_integer(environment, "TXSTORE_WEB_PORT", 8000, 1, PORT_MAX),
+        node_port=_integer(environment, "TXSTORE_NODE_PORT", FIRST_NODE_PORT, 1, PORT_MAX - nodes + 1),
         restart_s=_restart_s(environment.get("TXSTORE_RESTART_S") or "1"),
     )
-    return replace(wish, metrics_port=_metrics_port(environment, wish))
+    return replace(options, metrics_port=_metrics_port(environment, options))
 
 
-def _metrics_port(environment: Mapping[str, str], wish: Wish) -> int:
+def _metrics_port(environment: Mapping[str, str], options: Options) -> int:
     """Returns the metrics port of n1, or 0 for none. A default that does not fit beside the other ports becomes 0."""
-    nodes, highest, usual = wish.shape.nodes, PORT_MAX - NODE_MAX, wish.node_port + METRICS_PORT_OFFSET
-    port = _whole(environment, "TXSTORE_METRICS_PORT", usual if usual <= highest else 0, 0, highest)
-    if not port or (abs(port - wish.node_port) >= nodes and not port <= wish.web_port < port + nodes):
+    nodes, highest, usual = options.shape.nodes, PORT_MAX - NODE_MAX, options.node_port + METRICS_PORT_OFFSET
+    port = _integer(environment, "TXSTORE_METRICS_PORT", usual if usual <= highest else 0, 0, highest)
+    if not port or (abs(port - options.node_port) >= nodes and not port <= options.web_port < port + nodes):
         return port
     if environment.get("TXSTORE_METRICS_PORT"):
         raise HomeError(f"TXSTORE_METRICS_PORT needs {nodes} ports from {port} on, but the cluster uses one of them.")
     return 0
 
 
-def _whole(environment: Mapping[str, str], name: str, default: int, low: int, high: int) -> int:
+def _integer(environment: Mapping[str, str], name: str, default: int, low: int, high: int) -> int:
     text = environment.get(name) or str(default)
     if not text.isascii() or not text.isdecimal() or not low <= int(text) <= high:
         raise HomeError(f"{name} is a whole number from {low} to {high}, not {text!r}.")
@@ -122,13 +121,15 @@ def _refuse_shape(shape: Shape, kept: Shape, home: Home) -> None:
         )
 
 
-def refuse_ports(wish: Wish) -> None:
-    """HomeError when a port is asked for twice or taken."""
-    wanted = {wish.node_port + n: f"TXSTORE_NODE_PORT, node n{n + 1}" for n in range(wish.shape.nodes)}
-    if wish.web_port in wanted:
-        raise HomeError(f"Port {wish.web_port} is asked for twice: TXSTORE_WEB_PORT and {wanted[wish.web_port]}.")
+def refuse_ports(options: Options) -> None:
+    """Raises HomeError if a port is taken or is configured twice."""
+    wanted = {options.node_port + n: f"TXSTORE_NODE_PORT, node n{n + 1}" for n in range(options.shape.nodes)}
+    if options.web_port in wanted:
+        raise HomeError(
+            f"Port {options.web_port} is configured twice: TXSTORE_WEB_PORT and {wanted[options.web_port]}."
+        )
     deadline = time.monotonic() + PORT_GRACE_S
-    for port, whose in {wish.web_port: "TXSTORE_WEB_PORT", **wanted}.items():
+    for port, whose in {options.web_port: "TXSTORE_WEB_PORT", **wanted}.items():
         while not is_free(port):
             if time.monotonic() > deadline:
                 raise HomeError(f"Port {port} of 127.0.0.1 is taken by another program ({whose}).")
@@ -136,7 +137,7 @@ def refuse_ports(wish: Wish) -> None:
 
 
 def is_free(port: int) -> bool:
-    """Can 127.0.0.1:`port` be listened on? HomeError when this user may not."""
+    """Returns whether the port is free on 127.0.0.1. Raises HomeError if this user may not open it."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -149,7 +150,7 @@ def is_free(port: int) -> bool:
 
 
 def lock(home: Home) -> TextIO:
-    """Take the home for this process; the lock holds while the file that is returned stays open."""
+    """Locks the home for this process. The lock lasts while the returned file is open."""
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     file = home.pid_file.open("a+")
     _refuse_running(home, file)
@@ -160,7 +161,7 @@ def lock(home: Home) -> TextIO:
 
 
 def refuse_running(home: Home) -> None:
-    """HomeError, naming the pid, while another `up` has the home. Changes nothing."""
+    """Raises HomeError, naming the pid, if another `up` runs on the home."""
     if home.pid_file.exists():
         with home.pid_file.open("r+") as file:
             _refuse_running(home, file)
@@ -174,10 +175,10 @@ def _refuse_running(home: Home, file: TextIO) -> None:
         raise HomeError(f"txstore already runs on {home.path}, as process {file.read().strip()}.") from error
 
 
-def programs(home: Home, wish: Wish) -> list[Program]:
-    """Every program of the cluster, the nodes first, without those that were removed."""
+def programs(home: Home, options: Options) -> list[Program]:
+    """Returns all programs of the cluster, starting with the nodes that have not been removed."""
     nodes = [*home.founding_nodes(), *home.joining_nodes()]
-    return [*(_node(home, number, wish.restart_s) for number in nodes), *_front(home)]
+    return [*(_node(home, number, options.restart_s) for number in nodes), *_front(home)]
 
 
 def _node(home: Home, number: int, restart_s: float | None) -> Program:
@@ -198,7 +199,7 @@ def _front(home: Home) -> list[Program]:
     celery = [sys.executable, "-m", "celery", "--app", "txstore.celery"]
     commands = {
         "web": [sys.executable, "-m", "txstore.web"],
-        # Threads: a pool of processes would outlive a worker that is killed.
+        # The pool uses threads, because a pool of processes would outlive a killed worker.
         "worker": [*celery, "worker", "--pool=threads", "--concurrency=4", "--without-gossip", "--without-mingle"],
         "beat": [*celery, "beat", "--pidfile="],
     }
@@ -208,9 +209,8 @@ def _front(home: Home) -> list[Program]:
     ]
 
 
-def environment_for(home: Home, wish: Wish, inherited: Mapping[str, str]) -> dict[str, str]:
-    """What the programs inherit: the caller's environment, with this home and the ports named outright. No path
-    depends on the current folder."""
+def environment_for(home: Home, options: Options, inherited: Mapping[str, str]) -> dict[str, str]:
+    """Returns the programs' environment: the caller's, plus this home and its port, with absolute paths."""
     files = {f"{name}_FILE" for name in secret_files.NAMES} & inherited.keys()
     return {
         **inherited,
@@ -219,43 +219,43 @@ def environment_for(home: Home, wish: Wish, inherited: Mapping[str, str]) -> dic
         "DJANGO_SETTINGS_MODULE": "txstore.settings",
         "PYTHONUNBUFFERED": "1",
         "TXSTORE_HOME": str(home.path),
-        "TXSTORE_WEB_PORT": str(wish.web_port),
+        "TXSTORE_WEB_PORT": str(options.web_port),
     }
 
 
 def missing(web_port: int, timeout_s: float) -> str:
-    """What the web server's `/readyz` says is missing until the cluster can serve; "" when it can."""
+    """Asks `/readyz`, and returns why the cluster cannot serve yet, or "" if it can."""
     try:
         with urlopen(f"http://127.0.0.1:{web_port}/readyz", timeout=timeout_s) as response:
             return "" if response.status == 200 else f"the web server answers {response.status}"
     except HTTPError as error:
         return _unready(error)
-    except TimeoutError:  # it was reached, and waits for the nodes itself
-        return "the nodes have not met yet"
+    except TimeoutError:  # the web server is up, but is waiting for the nodes
+        return "the nodes are not connected yet"
     except (OSError, HTTPException):
         return "the web server does not answer yet"
 
 
 def _unready(answer: HTTPError) -> str:
-    """Of an answer that says no: a line for each check."""
+    """Explains a 503 from `/readyz`, which has a line for each check."""
     with answer, suppress(OSError, HTTPException):
         if b"ok\tnode_answers" in answer.read():
             return "not every group has a leader yet"
-    return "the nodes have not met yet"
+    return "the nodes are not connected yet"
 
 
 class Welcome:
-    """Says once that the cluster is ready, and what to do with it; shows what it waits for while it is not."""
+    """Shows what the cluster is waiting for, and prints the welcome message once it is ready."""
 
     POLL_S, PATIENCE_S = 0.2, 30.0
 
-    def __init__(self, home: Home, wish: Wish, missing: Callable[[], str], steps: Steps) -> None:
-        self._home, self._wish, self._missing, self._steps = home, wish, missing, steps
+    def __init__(self, home: Home, options: Options, missing: Callable[[], str], steps: Steps) -> None:
+        self._home, self._options, self._missing, self._steps = home, options, missing, steps
         self._said = False
         self._impatient_at = time.monotonic() + self.PATIENCE_S
 
     def each_turn(self) -> float:
-        """The seconds until it wants another turn."""
+        """Checks the cluster, and returns the seconds until the next check."""
         if self._said:
             return 3600.0
         if words := self._missing():
@@ -263,11 +263,11 @@ class Welcome:
         else:
             self._said = True
             self._steps.end()
-            self._steps.say(welcome(self._home, self._wish.web_port))
+            self._steps.say(welcome(self._home, self._options.web_port))
         if not self._said and time.monotonic() > self._impatient_at:
             self._impatient_at += self.PATIENCE_S
             self._steps.say(
-                f"Not ready yet: http://127.0.0.1:{self._wish.web_port}/readyz and the logs in {self._home.path}"
+                f"Not ready yet: http://127.0.0.1:{self._options.web_port}/readyz and the logs in {self._home.path}"
             )
         return self.POLL_S
 

@@ -1,4 +1,4 @@
-"""The permissions of the store, and the groups `readers` and `writers` that hold them."""
+"""Creates the store's permissions, and the groups `readers` and `writers` that hold them."""
 
 from __future__ import annotations
 

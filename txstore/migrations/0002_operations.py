@@ -1,4 +1,4 @@
-"""The permission to operate, the group `operators` that holds it, and the log of what operators did."""
+"""Creates the permission to operate, the group `operators` that holds it, and the log of what operators did."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PERMISSIONS = [
 
 
 def make_operators(apps: Any, schema_editor: Any) -> None:
-    """As in the migration before: Django would make the permission only after all of them."""
+    """Creates the permission now, because Django would do so only after all migrations."""
     kind = apps.get_model("contenttypes", "ContentType").objects.get(app_label="txstore", model="store")
     permissions = apps.get_model("auth", "Permission").objects
     operate, _ = permissions.get_or_create(

@@ -1,4 +1,4 @@
-"""The permission to operate says what it has come to mean: nodes, besides leaders."""
+"""Renames the permission to operate, which now covers nodes as well as leaders."""
 
 from __future__ import annotations
 

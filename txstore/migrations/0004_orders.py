@@ -1,4 +1,4 @@
-"""The orders of operators on their way from the web server to the worker."""
+"""Adds the table that carries operators' orders from the web server to the worker."""
 
 from __future__ import annotations
 

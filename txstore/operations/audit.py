@@ -1,9 +1,9 @@
-"""What operators have the cluster do, and the log of it (`Operation`).
+"""Carries out the actions of operators, and logs each one as an `Operation`.
 
-What changes leaders and nodes takes the credential of operators, which the web server has not got: it passes such
-orders to the worker (`orders.py`). To end a transaction is the right of its user, for whom the web server may ask.
+Changing leaders or nodes requires the operators' credential. The web server lacks it, and passes such orders to the
+worker (`orders.py`). It can end a transaction itself, on behalf of the transaction's owner.
 
-*Invariant*: nothing is asked of the cluster before the log has it; what came of it is added afterwards.
+*Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from txstore.models import Operation
 Answer = TypeVar("Answer")
 logger = logging.getLogger(__name__)
 
-# Each as the client's call of that name (nodes/client/calls.py), and logged; raises what that raises.
+# Each function logs and makes a call of the client (nodes/client/calls.py), and raises that call's errors.
 
 
 def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | None = None) -> Leadership:
@@ -69,18 +69,18 @@ def replace_node(node: int, successor: int, by: str, via: str, timeout: float | 
 
 
 def resolve(id: str, by: str, via: str, timeout: float | None = None) -> Fate:
-    """The fence: the decision that the home of this transaction has, or makes now, which is abort."""
+    """Fences the transaction. Its home group returns the decision, and decides abort if there is none yet."""
     return _logged(
         f"resolve {id[:80]}",
         by,
         via,
         lambda: _for_owner(id).fence(id, timeout=timeout),
-        lambda fate: fate.state,  # the reason may have values of rows, and not every reader of this log may see them
+        lambda fate: fate.state,  # the reason may quote rows, which not every reader of this log may see
     )
 
 
 def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
-    """End another user's open transaction."""
+    """Rolls back another user's open transaction."""
     _logged(
         f"roll-back {id[:80]}",
         by,
@@ -102,11 +102,11 @@ def cancel(id: str, by: str, via: str) -> bool:
 
 
 def parting(nodes: Nodes, node: int) -> str:
-    """What is wanted of a node that was told to leave."""
+    """Describes the state of a node that is being removed."""
     if node in nodes.gone:
         return "is gone"
     successor = nodes.leaving.get(node, 0)
-    return f"leaves, {node_name(successor) if successor else 'whoever has room'} takes its place"
+    return f"leaves, {node_name(successor) if successor else 'any node with room'} takes its place"
 
 
 def _ordered(ask: Callable[[Cluster], Answer]) -> Answer:
@@ -115,7 +115,7 @@ def _ordered(ask: Callable[[Cluster], Answer]) -> Answer:
 
 
 def _for_owner(id: str) -> Cluster:
-    """The cluster as the user asks it who began this transaction."""
+    """Returns a client that acts on behalf of the transaction's owner."""
     return store.cluster().on_behalf_of(owner_of(id))
 
 
@@ -132,5 +132,5 @@ def _logged(what: str, by: str, via: str, ask: Callable[[], Answer], words: Call
     finally:
         try:
             row.save(update_fields=["outcome", "words"])
-        except DatabaseError:  # the cluster has answered, and that is what counts
-            logger.exception("what came of %s could not be written down: %s, %s", what, row.outcome, row.words)
+        except DatabaseError:  # the caller still gets the cluster's answer
+            logger.exception("the outcome of %s could not be logged: %s, %s", what, row.outcome, row.words)

@@ -1,7 +1,4 @@
-"""The nodes of a cluster as an operator sees them: what each is, and where an order stands. Made of a wide status.
-
-*Invariant*: each number stands there once; a node that is gone is told by its number alone, for nothing else is known.
-"""
+"""Derives the state of each node, and the progress of joining and leaving, from the cluster's wide status."""
 
 from __future__ import annotations
 
@@ -18,8 +15,8 @@ Status = dict[str, Any]
 
 @dataclass(frozen=True)
 class Member:
-    """`successor`: who takes the place of one that is leaving, 0: whoever has room. `up`: it answers; `ready`: it takes
-    requests; `groups`: it votes or learns in."""
+    """Describes one node. `successor` replaces it if it is leaving, and 0 means any node with room. It is `up` if it
+    answers, and `ready` if it takes requests. Only the number of a removed node is known."""
 
     node: int
     state: str
@@ -36,13 +33,13 @@ class Member:
     @property
     def words(self) -> str:
         if self.state == LEAVING:
-            successor = node_name(self.successor) if self.successor else "whoever has room"
+            successor = node_name(self.successor) if self.successor else "any node with room"
             return f"leaving, {successor} takes its place"
         return "asks to be let in" if self.state == WAITING else self.state
 
 
 def members(status: Status) -> list[Member]:
-    """By number."""
+    """Returns all nodes, sorted by number."""
     leaving = dict(status["leaving"])
     found = [Member(node, GONE) for node in status["gone"]]
     found += [Member(node, WAITING, address, up=True) for node, address, _ in status["waiting"]]
@@ -60,25 +57,25 @@ def member(status: Status, node: int) -> Member | None:
 
 
 def groups_of(status: Status, node: int) -> tuple[str, ...]:
-    """The groups that have a replica on the node."""
+    """Returns the groups that have a replica on the node."""
     return tuple(group["group"] for group in status["groups"] if node in (*group["members"], *group["learners"]))
 
 
-def missing_of_joining(status: Status, node: int) -> str:
-    """Why a node that was let in does not serve yet, "" if it does."""
+def joining_progress(status: Status, node: int) -> str:
+    """Returns why an added node does not serve yet, or "" if it does."""
     found = member(status, node)
     if found is None or found.state == WAITING:
-        return f"{node_name(node)} is let in, and has not been told yet"
+        return f"{node_name(node)} was added, but does not know it yet"
     if found.state != GONE and not found.ready:
-        return f"{found.name} {'takes over the catalog' if found.up else 'does not answer'}"
+        return f"{found.name} {'is copying the catalog' if found.up else 'does not answer'}"
     return ""
 
 
-def missing_of_parting(status: Status, node: int) -> str:
-    """What a node that was told to leave still holds, "" if it is gone."""
+def leaving_progress(status: Status, node: int) -> str:
+    """Returns what a leaving node still holds, or "" if it is gone."""
     found = member(status, node)
     if found is None or found.state == GONE:
         return ""
     if not found.groups:
-        return f"{found.name} holds no replica any more, and is struck off"
+        return f"{found.name} holds no replica any more, and is being removed"
     return f"{found.name} is still in {len(found.groups)} of {len(status['groups'])} groups: {' '.join(found.groups)}"

@@ -1,10 +1,10 @@
-"""How users of the web server give operators' orders: the worker carries them out, for it has the credential that this
-takes, and the web server has not (docs/decisions/012-the-web-server-is-no-operator.md).
+"""Passes operators' orders from the web server to the worker, because only the worker has the operators' credential
+(docs/decisions/012-the-web-server-is-no-operator.md).
 
-An order is a row of Django's database, and the worker is sent its number. It takes none but those in ORDERS, and asks
-the database itself whether the user may operate.
+An order is a row in Django's database, and the worker receives its id. The worker accepts only the functions in ORDERS,
+and checks the user's permission itself.
 
-*Invariants*: an order is carried out at most once, and never after its user was told that it was not.
+*Invariants*: an order runs at most once, and never after its user was told that it did not run.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from txstore.operations import audit
 
 Answer = TypeVar("Answer")
 
-PATIENCE_S = 10.0  # with an order that is given no time of its own
-WAY_S = 3.0  # to the worker and back
+PATIENCE_S = 10.0  # the default time-out of an order
+WAY_S = 3.0  # allows for the round trip to the worker
 LOOK_EVERY_S = 0.05
 FORGOTTEN_AFTER = timedelta(hours=1)
 _KNOWN: list[Callable[..., Any]] = [audit.transfer_leader, audit.add_node, audit.remove_node, audit.replace_node]
@@ -43,8 +43,8 @@ class _What(msgspec.Struct):
 
 
 def give(order: Callable[..., Answer], arguments: list[Any], by: str, via: str, timeout: float | None = None) -> Answer:
-    """Have the worker call this function of `audit`; the arguments are its first ones. Gives and raises what that does.
-    Unavailable: the worker did not take the order, so nothing was done."""
+    """Makes the worker call a function of `audit` with `arguments`, and returns its result or raises its error. Raises
+    Unavailable if the worker did not take the order, in which case nothing was done."""
     Order.objects.filter(at__lt=timezone.now() - FORGOTTEN_AFTER).delete()
     what = msgspec.json.encode(_What(order.__name__, arguments, by, via, timeout))
     row = Order.objects.create(what=what.decode())
@@ -52,14 +52,14 @@ def give(order: Callable[..., Answer], arguments: list[Any], by: str, via: str, 
         _wait(row, (timeout or PATIENCE_S) + WAY_S)
         if Order.objects.filter(pk=row.pk, state=Order.WAITS).delete()[0]:
             raise Unavailable(
-                "the worker, which carries out what operators order, did not take this order: nothing was done. Start"
+                "the Celery worker did not take this order: nothing was done. Start"
                 " it, or give the order on its machine with `manage.py cluster`"
             )
         row.refresh_from_db()
     except DatabaseError as error:
         raise OutcomeUnknown(f"Django's database failed while the worker had the order: {error}") from error
     if row.state == Order.BEGUN:
-        raise OutcomeUnknown("the worker has begun with this order and not said what came of it: see the operations")
+        raise OutcomeUnknown("the worker began this order but reported no outcome: see the log of operations")
     row.delete()
     if row.state == Order.FAILED:
         raise StoreError.of(msgspec.json.decode(row.answer, type=ErrorInfo))
@@ -68,13 +68,13 @@ def give(order: Callable[..., Answer], arguments: list[Any], by: str, via: str, 
 
 
 def _wait(row: Order, seconds: float) -> None:
-    """Send the order, and return when it is over, or the time is."""
+    """Sends the order, and waits until it is finished or the time is up."""
     from kombu.exceptions import OperationalError
 
-    from txstore.operations.tasks import carry_out  # a web server that nobody orders anything loads no Celery
+    from txstore.operations.tasks import carry_out  # loads the tasks only when they are needed
 
     deadline = time.monotonic() + seconds
-    with suppress(OperationalError, OSError):  # the broker cannot be reached: then nobody takes it
+    with suppress(OperationalError, OSError):  # if the broker is down, the order stays untaken
         carry_out.apply_async([row.pk], retry=False)
         while row.state in (Order.WAITS, Order.BEGUN) and time.monotonic() < deadline:
             row.refresh_from_db()
@@ -82,11 +82,11 @@ def _wait(row: Order, seconds: float) -> None:
 
 
 def carry_out(number: int) -> None:
-    """In the worker. An order that was withdrawn, or is being carried out, is left alone."""
+    """Runs an order in the worker, unless it was withdrawn or has already begun."""
     if not Order.objects.filter(pk=number, state=Order.WAITS).update(state=Order.BEGUN):
         return
     row = Order.objects.get(pk=number)
-    row.state, answer = Order.FAILED, OutcomeUnknown("the worker met a fault, which its log describes").info
+    row.state, answer = Order.FAILED, OutcomeUnknown("the worker failed; see its log").info
     try:
         answer = _carried_out(msgspec.json.decode(row.what, type=_What))
         row.state = Order.DONE
@@ -100,5 +100,5 @@ def carry_out(number: int) -> None:
 def _carried_out(what: _What) -> Any:
     user = User.objects.filter(username=what.by, is_active=True).first()
     if what.order not in ORDERS or user is None or not user.has_perm(OPERATE):
-        raise Forbidden(f"{what.by} may not order this: that takes the group operators; nothing was done", sqlstate="")
+        raise Forbidden(f"{what.by} may not do this: that requires the group operators; nothing was done", sqlstate="")
     return ORDERS[what.order](*what.arguments, what.by, what.via, what.timeout)

@@ -1,7 +1,4 @@
-"""Waits until the cluster has done what an operator ordered of its nodes, and shows how far it is.
-
-The order is written down in the cluster before anybody waits: whoever stops waiting stops nothing else.
-"""
+"""Waits until a node has joined or left, and shows the progress. The cluster continues if the wait is interrupted."""
 
 from __future__ import annotations
 
@@ -19,19 +16,19 @@ from txstore.operations.members import Status
 
 ORDER_S, STATUS_S, TURN_S = 10.0, 3.0, 0.5
 INTERRUPTED = 130
-GOES_ON = f"It goes on by itself in the cluster; `{MANAGE} cluster members` shows how far it is."
+GOES_ON = f"The cluster continues by itself; `{MANAGE} cluster members` shows the progress."
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("--no-wait", action="store_true", help="return when the order is written down")
+    parser.add_argument("--no-wait", action="store_true", help="return once the cluster has recorded the order")
     parser.add_argument("--timeout", type=float, default=600.0, help="seconds to wait until it is done (600)")
 
 
 def wait(console: Console, missing: Callable[[Status], str], timeout: float) -> None:
-    """Until nothing is `missing`; CommandError if that takes longer than `timeout` seconds, or at Ctrl-C."""
+    """Waits until `missing` returns "". Raises CommandError after `timeout` seconds or at Ctrl-C."""
     deadline, shown = time.monotonic() + timeout, ""
     try:
-        with console.status("waits for the cluster") as line:
+        with console.status("waiting for the cluster") as line:
             while words := _look(missing):
                 if words != shown:
                     line.update(words)

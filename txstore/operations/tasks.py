@@ -1,4 +1,4 @@
-"""What the worker does for the web server. Nothing is decided here."""
+"""Defines the task through which the web server passes orders to the worker."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from txstore.operations import orders
 
 @app.task(name="txstore.carry_out")
 def carry_out(order: int) -> None:
-    """Carry out what an operator ordered over REST or in the admin."""
+    """Runs an order that an operator gave over REST or in the admin."""
     refuse_other_than_numbers(order)
     orders.carry_out(order)

@@ -1,1 +1,1 @@
-"""The admin pages on which operators act, and the documentation as pages."""
+"""These modules serve the documentation, and the admin pages on which operators act."""

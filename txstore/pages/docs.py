@@ -1,8 +1,6 @@
-"""The documentation as pages, open to everybody: `/docs/` lists them, and `/docs/errors#CODE` is what an error's `type`
-leads to.
+"""Serves the documentation at `/docs/` without a log-in. An error's `type` links to `/docs/errors#CODE`.
 
-The same files make sense where they lie: links between them lead to the pages, and headings have GitHub's anchors.
-*Invariant*: only what was found in `docs/` has an address.
+Links and anchors work as they do on GitHub. *Invariant*: only files inside `docs/` are served.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ class Page(NamedTuple):
 
 @require_safe
 def index(request: HttpRequest) -> HttpResponse:
-    """Every page by its title, those of a folder together."""
+    """Lists the titles of all pages, grouped by folder."""
     pages = [name for name, file in files().items() if file.endswith(SHOWN)]
     folders = [
         {"name": folder.capitalize(), "pages": [(ROOT + name, read(name + SHOWN).title) for name in inside]}
@@ -67,13 +65,13 @@ def page(request: HttpRequest, name: str) -> HttpResponse | FileResponse:
 
 @once
 def files() -> dict[str, str]:
-    """What stands behind `/docs/` in an address -> its file in `docs/`; in the order of the index."""
+    """Maps each path below `/docs/` to its file in `docs/`, in the order of the index."""
     found = [path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.*")]
-    return {file.removesuffix(SHOWN): file for file in sorted(found, key=_place) if file.endswith((SHOWN, *SENT))}
+    return {file.removesuffix(SHOWN): file for file in sorted(found, key=_sort_key) if file.endswith((SHOWN, *SENT))}
 
 
-def _place(file: str) -> tuple[str, int, str]:
-    """Folders after what lies in none, and numbers by their value."""
+def _sort_key(file: str) -> tuple[str, int, str]:
+    """Returns a sort key that puts top-level files first, and orders numbered files by value."""
     folder, _, name = file.rpartition("/")
     number = re.match(r"\d+", name)
     return folder, int(number[0]) if number else 0, name
@@ -81,7 +79,7 @@ def _place(file: str) -> tuple[str, int, str]:
 
 @once
 def read(file: str) -> Page:
-    """The page of one file in `docs/`."""
+    """Renders one file of `docs/`."""
     tokens = MARKDOWN.parse((DOCS / file).read_text())
     headings: list[Heading] = []
     for opening, inline in pairwise(tokens):
@@ -90,12 +88,12 @@ def read(file: str) -> Page:
             headings.append(Heading(int(opening.tag[1:]), _anchor(words, headings), words))
             opening.attrSet("id", headings[-1].anchor)
         for part in inline.children or []:
-            _lead(part, file)
+            _rewrite_link(part, file)
     return Page(headings, MARKDOWN.renderer.render(tokens, MARKDOWN.options, {}))
 
 
 def _anchor(words: str, before: list[Heading]) -> str:
-    """As GitHub makes it; a second one of the same words gets a number."""
+    """Returns a heading's anchor as GitHub makes it. A repeated heading gets a number."""
     anchor = first = re.sub(r"[^\w\- ]", "", words.lower()).replace(" ", "-")
     taken, number = {heading.anchor for heading in before}, 0
     while anchor in taken:
@@ -104,8 +102,8 @@ def _anchor(words: str, before: list[Heading]) -> str:
     return anchor
 
 
-def _lead(part: Token, file: str) -> None:
-    """A link or an image of `file` leads to what has an address here; to what has none there is no link."""
+def _rewrite_link(part: Token, file: str) -> None:
+    """Points a link or an image of `file` to its address here. It removes links to files that are not served."""
     for name in ("href", "src"):
         path, mark, anchor = str(part.attrGet(name) or "").partition("#")
         if not path or "://" in path:

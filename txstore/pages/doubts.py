@@ -1,13 +1,10 @@
-"""The admin's page of what is in doubt, and the one that asks whether one of it shall be resolved.
+"""Lists in-doubt transactions in the admin, and lets operators resolve them (docs/architecture/6-two-phase-commit.md).
 
-To resolve is to ask the home for its decision, which it makes now, as abort, if it has none: the fence.
-No shard is told anything by it that its home did not decide. Staff sees the page; only operators resolve. Ids are for
-them and for those who may read the store.
+Resolving fences the transaction: its home group returns the decision, and decides abort if there is none. All staff see
+the page, but only operators and readers of the store see transaction ids.
 
-The page also lists databases of distributed transactions that are decided and that they have not committed. That part
-is read from a table, whose shards may be what does not answer, so it is loaded by itself.
-
-See docs/architecture/6-two-phase-commit.md.
+The page also lists PostgreSQL databases that have not yet committed a decided transaction. That part loads separately,
+because it reads a table whose shards may be down.
 """
 
 from __future__ import annotations
@@ -62,7 +59,7 @@ def doubts_live(request: HttpRequest) -> HttpResponse:
 
 @part
 def databases_live(request: HttpRequest) -> HttpResponse:
-    """Nothing, if no program has ever run a distributed transaction."""
+    """Lists the late databases. The table does not exist before the first distributed transaction."""
     now = timezone.now()
     try:
         shown = unfinished(store.cluster().query(LATE_SQL, [now - LATE, PAGE + 1], READ_S), PAGE, now)
@@ -74,7 +71,7 @@ def databases_live(request: HttpRequest) -> HttpResponse:
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def resolve(request: HttpRequest, id: str) -> HttpResponse:
-    """GET asks whether it shall be resolved; POST has its home say, or make, the decision."""
+    """GET asks for confirmation, and POST fences the transaction."""
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
     try:
@@ -94,7 +91,7 @@ def resolve(request: HttpRequest, id: str) -> HttpResponse:
 
 
 def _words(fate: Fate) -> str:
-    """Without the reason of an abort, which may be the text of a failed statement."""
+    """Describes the outcome. It leaves out the reason of an abort, which may quote a statement."""
     if fate.state == COMMITTED:
-        return f"{fate.id} was committed at {fate.commit_ts}: its shards are told."
-    return f"{fate.id} is {fate.state}: its shards are told."
+        return f"{fate.id} was committed at {fate.commit_ts}: its shards are being notified."
+    return f"{fate.id} is {fate.state}: its shards are being notified."

@@ -1,4 +1,4 @@
-"""The admin's page of one group, on which an operator says who shall lead it."""
+"""An operator chooses the leader of a group on this page."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from txstore.operations.orders import give
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def group(request: HttpRequest, name: str) -> HttpResponse:
-    """GET shows who leads and who could; POST with `node` has that one lead."""
+    """GET shows the leader and the candidates. POST makes `node` the leader."""
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
     if request.method == "POST":
         return _transfer(request, name)
     try:
-        told = store.cluster().status(wide=True, timeout=STATUS_S)
+        reported = store.cluster().status(wide=True, timeout=STATUS_S)
     except StoreError as error:
         return _page(request, name, {"error": str(error)}, 503)
-    found = next((each for each in told["groups"] if each["group"] == name), None)
+    found = next((each for each in reported["groups"] if each["group"] == name), None)
     if found is None:
         raise Http404(f"there is no group {name[:80]}")
-    up = {node["node"] for node in told["nodes"] if node["up"]}
+    up = {node["node"] for node in reported["nodes"] if node["up"]}
     others = [
         {"node": node, "name": node_name(node), "is_up": node in up}
         for node in found["members"]

@@ -1,7 +1,6 @@
-"""The admin's pages of the nodes: who is in the cluster, who asks to be let in, who leaves, and how far that is.
+"""Shows the members and the joining and leaving nodes in the admin.
 
-Staff sees them; only who may operate gives orders. To let a node in is one button; to have one leave takes a second
-page, which says what will happen.
+All staff see these pages, but only operators can add or remove a node. Removal asks for confirmation first.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ from txstore.operations.members import GONE, LEAVING, MEMBER, WAITING, Member, S
 from txstore.operations.orders import give
 
 
-def _shown(told: Status) -> dict[str, Any]:
-    """What the page shows of a wide status."""
-    found, groups = members(told), len(told["groups"])
+def _shown(reported: Status) -> dict[str, Any]:
+    """Returns the page's context for a wide status."""
+    found, groups = members(reported), len(reported["groups"])
     here = [each for each in found if each.state in (MEMBER, LEAVING)]
     return {
         "here": here,
@@ -54,7 +53,7 @@ def nodes(request: HttpRequest) -> HttpResponse:
 
 @part
 def nodes_live(request: HttpRequest) -> HttpResponse:
-    """The progress of those that are leaving."""
+    """Shows the progress of the leaving nodes."""
     try:
         return render(request, "txstore/_leaving.html", _shown(_status()))
     except StoreError as error:
@@ -72,7 +71,7 @@ def add(request: HttpRequest, node: int) -> HttpResponse:
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def leave(request: HttpRequest, node: int) -> HttpResponse:
-    """GET asks whether `node` shall leave, for `successor` or for whoever has room; POST orders it."""
+    """GET asks for confirmation. POST removes the node, or replaces it with `successor`."""
     _only_operators(request)
     if request.method == "POST":
         return _leave(request, node, _number(request.POST.get("successor", "")))
@@ -96,11 +95,11 @@ def _leave(request: HttpRequest, node: int, successor: int) -> HttpResponse:
             return give(audit.replace_node, [node, successor], by, "admin")
         return give(audit.remove_node, [node, is_fewer], by, "admin")
 
-    return _ordered(request, order, lambda told: f"{node_name(node)} {audit.parting(told, node)}.")
+    return _ordered(request, order, lambda reported: f"{node_name(node)} {audit.parting(reported, node)}.")
 
 
 def _ordered(request: HttpRequest, order: Callable[[], Nodes], words: Callable[[Nodes], str]) -> HttpResponse:
-    """Carry the order out, say what came of it, and show the nodes."""
+    """Runs the order, reports its outcome, and redirects to the list of nodes."""
     try:
         messages.success(request, words(order()))
     except StoreError as error:
@@ -122,7 +121,7 @@ def _is_here(found: Member | None) -> bool:
 
 
 def _number(text: str) -> int:
-    """A node's number, 0 for none."""
+    """Parses a node's number. An empty text gives 0."""
     if text and not (text.isascii() and text.isdecimal() and len(text) <= 3):
         raise Http404("there is no such node")
     return int(text or 0)

@@ -1,4 +1,4 @@
-"""`python -m txstore.web`: the web server, on 127.0.0.1 unless `--address` says otherwise."""
+"""`python -m txstore.web` runs the web server, on 127.0.0.1 unless `--address` says otherwise."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from txstore.wsgi import application
 
 
 def main() -> None:
-    from txstore.web.serving import serve  # it needs Django's apps, which are there now
+    from txstore.web.serving import serve  # this import needs Django's apps to be loaded
 
     parser = argparse.ArgumentParser(prog="python -m txstore.web", description="The web server of txstore.")
-    parser.add_argument("--address", default="127.0.0.1", help="to listen on (default: %(default)s)")
+    parser.add_argument("--address", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     port = int(os.environ.get("TXSTORE_WEB_PORT") or 8000)
     serve(application, parser.parse_args().address, port, settings.WEB_LIMITS)
 

@@ -1,4 +1,4 @@
-"""What goes back to a caller, and the errors that the web server answers without Django."""
+"""Defines a response, and builds the errors that the web server sends without Django."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ class Answer(NamedTuple):
 
 
 def problem(info: ErrorInfo, retry_after: float = 0) -> Answer:
-    """An error in the form that all errors of the API have. `retry_after`: seconds; 0: the caller is told none."""
+    """Returns an error in the API's format. `retry_after` is in seconds, and 0 omits the header."""
     return as_problem(errors.problem(info), {"Retry-After": str(math.ceil(retry_after))} if retry_after else {})
 
 
 def as_problem(body: dict[str, Any], headers: Mapping[str, str]) -> Answer:
-    """The same, of a body that is there already."""
+    """Returns an error response with the given body and headers."""
     text = msgspec.json.encode(body)
     own = [(b"content-type", errors.PROBLEM.encode()), (b"content-length", b"%d" % len(text))]
     more = [(name.lower().encode(), value.encode()) for name, value in headers.items()]

@@ -1,11 +1,10 @@
-"""Who sends a request, as far as that can be told before Django has looked at it.
+"""Identifies the caller of a request before Django has seen it.
 
-Django names the user of each request that it has authenticated. The name is remembered under the digest of the token or
-the session that came with the request, so the next request with the same one is known to be this user's. Every other
-request is a stranger's.
+After Django authenticates a request, this module remembers the user under the digest of the token or session. The next
+request with that credential counts as this user's. All other callers are strangers.
 
-*Invariant*: the name only decides whose share of the server a request uses. What the user may do is checked anew each
-time (`txstore/api/auth.py`), so a name that is out of date does no harm.
+*Invariant*: this identity only decides whose share of the server a request uses. `txstore/api/auth.py` still checks
+every request, so a stale entry does no harm.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ REMEMBERED_MOST = 10_000
 
 
 class Caller(NamedTuple):
-    """`name`: a user, or the address of a stranger. `credential`: the digest of what came with the request, or b""."""
+    """`name` is a user or a stranger's address. `credential` is the digest of the token or session, or b""."""
 
     name: str
     credential: bytes
@@ -32,7 +31,7 @@ class Caller(NamedTuple):
 
 
 class Callers:
-    """The users of the credentials that were seen."""
+    """Maps recently seen credentials to their users."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, Caller] = {}
@@ -50,7 +49,7 @@ class Callers:
         return self._known.get(credential) or Caller(address, credential, False, has_token)
 
     def learn(self, caller: Caller, environ: dict[str, Any], status: int) -> Caller:
-        """What Django's answer says about the caller."""
+        """Updates and returns the caller's identity after Django has answered."""
         if status == 401:
             self._known.pop(caller.credential, None)
         elif USER in environ and caller.credential and not caller.is_known:

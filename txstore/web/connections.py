@@ -1,9 +1,7 @@
-"""One connection. uvicorn reads and writes HTTP on it; this module adds the limits that uvicorn lacks.
+"""Adds time and size limits to uvicorn's HTTP connection. They are enforced on the event loop, without a thread.
 
-A request has to arrive within a few seconds (`read_s`), and its answer has to be taken in the same time. A long one has
-more time, as long as RATE bytes a second pass. None of this takes a thread.
-
-*Left out*: which connections stay when there are too many (`crowd.py`), and what is answered.
+A request must arrive within `read_s` seconds, and the caller must read its response as quickly. A large one gets more
+time while at least RATE bytes pass per second. `crowd.py` limits the number of connections.
 """
 
 from __future__ import annotations
@@ -26,26 +24,26 @@ HEAD_BYTES_MAX = 64 << 10
 HEADERS_MAX, PIPELINE_MAX = 200, 64
 """One packet can bring thousands of headers or of whole requests. The parser stops where there are too many."""
 REQUEST_BYTES_MAX = 16 << 20
-"""A body over the API's limit is refused, and then read and thrown away, so that its sender reads the refusal. But one
-that is longer than this ends with its connection."""
+"""The server refuses a body over the API's limit, but reads and discards it, so that the sender gets to see the error.
+Beyond this size it closes the connection instead."""
 
 
 class TooMany(Exception):
-    """Ends the parser's work on what has arrived, and the connection."""
+    """Stops the parser and closes the connection."""
 
 
 class Waiting(Protocol):
     """A request that waits for its answer."""
 
     def check(self, now: float) -> None:
-        """End it if its time is up."""
+        """Ends the request if its time is up."""
 
     def abandon(self) -> None:
-        """Its caller has gone."""
+        """Ends the request, because its caller has disconnected."""
 
 
 class Connection(HttpToolsProtocol):
-    """`job`: the request that waits for its answer. `held`: bytes of its body that are in memory."""
+    """`job` is the request that waits for its answer, and `held` counts the bytes of its body in memory."""
 
     def __init__(self, crowd: Crowd, limits: Limits, **of_uvicorn: Any) -> None:
         super().__init__(**of_uvicorn)
@@ -54,15 +52,15 @@ class Connection(HttpToolsProtocol):
         self.job: Waiting | None = None
         self.held = 0
         self.is_paused = False
-        self._early = b""  # what came of its first request while it was paused
+        self._early = b""  # bytes of the first request that arrived during a pause
         self._crowd, self._limits = crowd, limits
         self._since = time.monotonic()
-        self._is_arriving = True  # a request is, or the first one is waited for
+        self._is_arriving = True  # a request is arriving, or the first one is expected
         self._has_head = self._is_answered = False
         self._received = self._sent = 0
-        self._moved = 0  # of them, at `_since`
+        self._moved = 0  # the bytes that had been transferred at `_since`
 
-    # uvicorn's and asyncio's doors
+    # uvicorn and asyncio call these methods.
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -78,7 +76,7 @@ class Connection(HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         if self.is_paused and self.cycle is None:
-            # Event loops begin to read a new connection although it was paused when it was made: it is paused anew.
+            # The event loop starts to read a new connection even if it is paused, so pause it again.
             self._early += data
             self.flow.resume_reading()
             self.flow.pause_reading()
@@ -89,7 +87,7 @@ class Connection(HttpToolsProtocol):
             data = _without_offer(data)
         super().data_received(data)
         if self._is_arriving and self._received > (REQUEST_BYTES_MAX if self._has_head else HEAD_BYTES_MAX):
-            self.send_400_response("The request, or its head, is too long")
+            self.send_400_response("The request or its headers are too long")
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if len(self.headers) >= HEADERS_MAX:
@@ -116,11 +114,11 @@ class Connection(HttpToolsProtocol):
 
     def on_response_complete(self) -> None:
         super().on_response_complete()
-        if self.is_paused:  # uvicorn reads on
+        if self.is_paused:  # uvicorn has resumed reading
             self.flow.pause_reading()
 
     def send_400_response(self, msg: str) -> None:
-        """The last answer on this connection, whose other end does not keep to HTTP or to the limits."""
+        """Sends a 400 and closes the connection, because the caller violates HTTP or a limit."""
         if self.job is not None or self._is_answered or self.transport.is_closing():
             self.transport.abort()
             return
@@ -129,26 +127,25 @@ class Connection(HttpToolsProtocol):
         self.transport.write(b"".join([*head, b"connection: close\r\n\r\n", answer.body]))
         self.transport.close()
 
-    # for the request's way through the server
+    # front.py calls these methods.
 
     def begin(self, job: Waiting) -> None:
-        """A whole request is here. From now on it is noticed when the caller hangs up."""
+        """Attaches a complete request, and keeps reading to notice if the caller disconnects."""
         self.job = job
         if not self.is_paused:
             self.flow.resume_reading()
 
     def answered(self, size: int, owner: str, is_known: bool) -> None:
-        """`size` bytes are about to be sent."""
+        """Records that a response of `size` bytes is about to be sent."""
         self.job, self.held, self._is_answered = None, 0, True
         self._since, self._sent, self._moved = time.monotonic(), size, 0
         self._crowd.served(self, owner, is_known)
 
-    def forsake(self, scope: Any) -> None:
-        """The request of this scope gets no answer. (uvicorn itself forgets to note this of a request that others
-        follow on the same connection.)"""
+    def mark_disconnected(self, scope: Any) -> None:
+        """Marks a request as disconnected. uvicorn fails to do that if pipelined requests follow it."""
         scope["state"]["cycle"].disconnected = True
 
-    # for the crowd
+    # crowd.py calls these methods.
 
     @property
     def is_waiting(self) -> bool:
@@ -173,7 +170,7 @@ class Connection(HttpToolsProtocol):
             self.transport.close()
 
     def _is_stuck(self, now: float, moved: int) -> bool:
-        """Did less than RATE bytes a second pass in the last `read_s` seconds? `moved`: how many have passed in all."""
+        """Returns whether the last `read_s` seconds were slower than RATE. `moved` is the total of bytes so far."""
         if now - self._since <= self._limits.read_s:
             return False
         passed, self._since, self._moved = moved - self._moved, now, moved
@@ -198,13 +195,13 @@ class Connection(HttpToolsProtocol):
 
 
 def _without_offer(data: bytes) -> bytes:
-    """Some clients offer HTTP/2 by an Upgrade header, also with a body, which this parser then skips."""
+    """Hides an Upgrade header. Some clients offer HTTP/2 with it, and the parser would then skip their body."""
     head, end, rest = data.partition(b"\r\n\r\n")
     return OFFER.sub(b"\r\nx-not-taken:", head) + end + rest
 
 
 def _has_hung_up(transport: Any) -> bool:
-    """While a transport does not read, it does not see the end of the stream either."""
+    """Polls the socket directly, because a paused transport does not see the end of the stream."""
     poll = select.poll()
     poll.register(transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
     return bool(poll.poll(0))

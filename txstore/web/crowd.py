@@ -1,14 +1,12 @@
-"""Which connections stay open when there are too many, or when they use too much memory.
+"""Limits the number of connections, their memory, and the rate at which they are read.
 
-One connection then ends at once, so that the new one is served. It belongs to the user, or the stranger's address, that
-has the most of what is short, and of these connections it is the one that did nothing for the longest time. Strangers
-may only have an eighth of all connections.
+When connections or memory run short, the user or address that has the most loses its longest-idle or largest
+connection. Strangers together may have only an eighth of all connections.
 
-Nobody may keep the server busy with reading, either. Once an owner's connections have brought BYTES_A_SECOND, they are
-read again in the next second. All strangers together may open STRANGERS_A_SECOND connections and requests; an address
-that has had its share of them is read again in the next second, too.
+An owner that has sent BYTES_A_SECOND is paused until the next second. Strangers share STRANGERS_A_SECOND new
+connections and requests, and an address that has used its share is paused too.
 
-*Invariant*: a connection whose request waits for its answer only ends when memory is short.
+*Invariant*: a connection that waits for a response is closed only when memory is short.
 """
 
 from __future__ import annotations
@@ -19,46 +17,46 @@ from typing import Protocol
 
 STRANGERS_SHARE = 8
 BYTES_A_SECOND = 8 << 20
-STRANGERS_A_SECOND, LEAST_SHARE = 400, 4  # measured: half a millisecond each, which nobody else can use meanwhile
+STRANGERS_A_SECOND, LEAST_SHARE = 400, 4  # each blocks the event loop for half a millisecond (measured)
 
 
 class Member(Protocol):
-    """One connection. `owner`: a user or an address."""
+    """Describes a connection. Its `owner` is a user or an address."""
 
     owner: str
     is_known: bool
 
     @property
     def is_waiting(self) -> bool:
-        """Does it wait for an answer?"""
+        """Returns whether the connection waits for a response."""
 
     def bytes_held(self) -> int:
-        """What it has in memory: of a request that arrives, or of an answer that is not taken yet."""
+        """Returns the buffered bytes of an incoming request or an unread response."""
 
     def check(self, now: float) -> None:
-        """End what takes too long."""
+        """Enforces the time limits."""
 
     def pause(self) -> None:
-        """Read no more from it."""
+        """Stops reading."""
 
     def resume(self) -> None:
-        """Read on."""
+        """Resumes reading."""
 
     def end(self) -> None:
-        """Close the connection at once. The crowd is told by `remove`, soon."""
+        """Closes the connection at once. It calls the crowd's `remove` soon afterwards."""
 
 
 class Crowd:
-    """All open connections; `most` of them, and `bytes_most` in their memory."""
+    """Tracks all open connections. It allows `most` of them, with `bytes_most` bytes of buffers in total."""
 
     def __init__(self, most: int, bytes_most: int) -> None:
-        self._most = {True: most, False: max(1, most // STRANGERS_SHARE)}  # is_known ->
+        self._most = {True: most, False: max(1, most // STRANGERS_SHARE)}  # by `is_known`
         self._count = {True: 0, False: 0}
         self._bytes_most = bytes_most
         self._received: Counter[str] = Counter()  # bytes of this second, by owner
         self._begun: Counter[str] = Counter()  # connections and requests of this second, by the address of a stranger
         self._paused: list[Member] = []
-        self._owners: dict[str, dict[Member, None]] = {}  # the connection that did nothing for the longest comes first
+        self._owners: dict[str, dict[Member, None]] = {}  # the longest-idle connection comes first
 
     def __len__(self) -> int:
         return self._count[True] + self._count[False]
@@ -67,12 +65,12 @@ class Crowd:
         self._owners.setdefault(member.owner, {})[member] = None
         self._count[member.is_known] += 1
         if self._count[False] > self._most[False]:
-            self._end(self._least_missed(among_strangers=True) or member)
+            self._end(self._longest_idle(among_strangers=True) or member)
         elif len(self) > self._most[True]:
-            self._end(self._least_missed(among_strangers=False) or member)
+            self._end(self._longest_idle(among_strangers=False) or member)
 
     def remove(self, member: Member) -> None:
-        """It may have been removed already."""
+        """Removes the member, if it is still there."""
         own = self._owners.get(member.owner, {})
         if member in own:
             del own[member]
@@ -81,7 +79,7 @@ class Crowd:
                 del self._owners[member.owner]
 
     def served(self, member: Member, owner: str, is_known: bool) -> None:
-        """The member had an answer, and it is known now whose it is."""
+        """Marks the member as recently used, and moves it to its owner, who is now known."""
         own = self._owners.get(member.owner, {})
         if member not in own:
             return
@@ -94,13 +92,13 @@ class Crowd:
             self.add(member)
 
     def received(self, member: Member, size: int) -> None:
-        """The member was sent some bytes."""
+        """Counts received bytes, and pauses the member if its owner is over the limit."""
         self._received[member.owner] += size
         if self._received[member.owner] > BYTES_A_SECOND:
             self._pause(member)
 
     def begins(self, member: Member) -> None:
-        """The member was opened, or a request begins on it."""
+        """Counts a new connection or request, and pauses the member if its owner is over a limit."""
         if self._received[member.owner] > BYTES_A_SECOND:
             self._pause(member)
             return
@@ -115,7 +113,7 @@ class Crowd:
         self._paused.append(member)
 
     def sweep(self) -> None:
-        """To be called about once a second."""
+        """Resets the rates, and enforces the time and memory limits. Call it once a second."""
         now = time.monotonic()
         self._received.clear()
         self._begun.clear()
@@ -127,8 +125,8 @@ class Crowd:
                 member.check(now)
         self._free_memory()
 
-    def _least_missed(self, among_strangers: bool) -> Member | None:
-        """None if all of them wait for answers."""
+    def _longest_idle(self, among_strangers: bool) -> Member | None:
+        """Returns the connection to close, or None if all of them wait for responses."""
         groups = [own for own in self._owners.values() if not (among_strangers and next(iter(own)).is_known)]
         for own in sorted(groups, key=len, reverse=True):
             for member in own:

@@ -1,4 +1,4 @@
-"""What the threads of the web server ask Django: who is it, and what is the answer."""
+"""The web server's threads call Django through these functions, to authenticate or to answer a request."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from txstore.web.answers import Answer, as_problem
 from txstore.web.jobs import Job
 
 ARRIVED = "txstore.arrived"  # in the WSGI environment: the monotonic time at which the request entered its queue
-GO_ON = Answer(0, [], b"")
-"""The caller may send the rest of his request."""
+AUTHENTICATED = Answer(0, [], b"")
+"""This answer means that the token is valid, and the server may read the body."""
 
 _SAME_FOR_ALL = {
     "SCRIPT_NAME": "",
@@ -33,7 +33,7 @@ _SAME_FOR_ALL = {
 
 
 def ask(application: Callable[..., Any], job: Job, environ: dict[str, Any]) -> Answer:
-    """The answer of a WSGI application to a whole request."""
+    """Returns the WSGI application's response to a complete request."""
     _fill(environ, job)
     start: list[Any] = []
     response = application(environ, lambda *status_and_headers: start.extend(status_and_headers))
@@ -45,8 +45,8 @@ def ask(application: Callable[..., Any], job: Job, environ: dict[str, Any]) -> A
     return Answer(int(start[0][:3]), headers, body)
 
 
-def recognise(job: Job, environ: dict[str, Any]) -> Answer:
-    """GO_ON if the token of the request is somebody's; else what the API answers to a wrong one."""
+def authenticate(job: Job, environ: dict[str, Any]) -> Answer:
+    """Returns AUTHENTICATED if the request's token is valid, or else the API's error."""
     _fill(environ, job)
     request = Request(WSGIRequest(environ), authenticators=[BearerToken()])
     try:
@@ -57,11 +57,11 @@ def recognise(job: Job, environ: dict[str, Any]) -> Answer:
         told = errors.on_exception(error, {"request": request})
         del told.headers["Content-Type"]  # DRF sets the right one later
         return as_problem(told.data, told.headers)
-    return GO_ON
+    return AUTHENTICATED
 
 
 def _fill(environ: dict[str, Any], job: Job) -> None:
-    """Put the request into the WSGI environment (PEP 3333). (asgiref's adapter takes three times as long.)"""
+    """Puts the request into the WSGI environment (PEP 3333). asgiref's adapter takes three times as long."""
     scope = job.scope
     server = scope["server"] or ("localhost", 80)
     environ.update(_SAME_FOR_ALL)
@@ -75,7 +75,7 @@ def _fill(environ: dict[str, Any], job: Job) -> None:
     environ["wsgi.url_scheme"] = scope["scheme"]
     environ["wsgi.input"] = BytesIO(job.body)
     for raw_name, raw_value in scope["headers"]:
-        if b"_" in raw_name:  # in the environment it would pass for the one with a hyphen, which a proxy has set
+        if b"_" in raw_name:  # such a header could pose as a hyphenated one that a proxy has set
             continue
         name = _variable_of(raw_name)
         value = raw_value.decode("latin1")

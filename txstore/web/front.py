@@ -1,10 +1,9 @@
-"""The way of a request: read on the event loop, answered by Django in a thread, and sent on the loop again.
+"""Reads a request on the event loop, lets Django answer it in a thread, and sends the response from the loop.
 
-An unknown token is looked up before the body is read. So strangers use few threads, for a short time each, and cannot
-have the server read large bodies.
+An unknown token is checked before the body is read. So strangers use few threads, only briefly, and cannot make the
+server read large bodies.
 
-`/healthz`, `/readyz` and `/metrics` have the same answer for everybody. Whoever asks while the same question is
-being answered gets that answer too, so any number of questions takes one thread.
+`/healthz`, `/readyz` and `/metrics` are the same for all callers, so concurrent requests share one thread's answer.
 
 *Left out*: a body without a Content-Length, or over the limit, is not read. Django refuses it by its headers.
 """
@@ -27,7 +26,7 @@ from txstore.web import metrics
 from txstore.web.answers import Answer, problem
 from txstore.web.callers import Caller, Callers
 from txstore.web.connections import Connection
-from txstore.web.django_calls import GO_ON, ask, recognise
+from txstore.web.django_calls import AUTHENTICATED, ask, authenticate
 from txstore.web.jobs import Job
 from txstore.web.lanes import Lane
 from txstore.web.limits import Limits
@@ -36,26 +35,26 @@ from txstore.web.threads import Threads
 
 SAME_FOR_ALL = ("/healthz", "/readyz", "/metrics")
 HEALTH = (*SAME_FOR_ALL, "/api/v1/health")
-# Threads that requests of other kinds cannot take.
+# These threads are reserved for their kind of request.
 HEALTH_THREADS, PAGE_THREADS, STRANGER_THREADS = 8, 16, 8
 STRANGER_BODY_BYTES = 64 << 10
 PAUSE_S = 0.1
-NOTICE_S = 0.02  # between two looks at how late the event loop is
+NOTICE_S = 0.02  # the interval between measurements of the event loop's lag
 SHORT_S = 0.0005
-"""While some are slowed down, a thread that computes lets another one in after this time. With Python's own 5 ms a
-small request waits long on its way. (Always, a short time would cost a point read a seventh more CPU time.)"""
+"""Python switches threads at this interval while callers are being slowed down, because its default of 5 ms delays
+small requests. Using it all the time would cost a point read a seventh more CPU time."""
 
 logger = logging.getLogger("txstore.web")
 
 
 class Front:
-    """The ASGI application, around a WSGI one."""
+    """Wraps a WSGI application as an ASGI application."""
 
     def __init__(self, application: Callable[..., Any], limits: Limits) -> None:
         self._limits = limits
         self._ask = partial(ask, application)
         self._callers = Callers()
-        self._asked: dict[tuple[Any, ...], Job] = {}  # the last question of each kind that has the same answer for all
+        self._asked: dict[tuple[Any, ...], Job] = {}  # the latest request for each shared answer
         self._pace, self._usual_s = Pace(), sys.getswitchinterval()
         self._jobs, self._is_watching = 0, False
         may_begin = self._pace.may_begin
@@ -70,10 +69,10 @@ class Front:
         connection: Connection = scope["state"]["connection"]
         began, headers = time.monotonic(), dict(scope["headers"])
         caller = self._callers.of(headers, connection.address)
-        answer: Answer | None = GO_ON
+        answer: Answer | None = AUTHENTICATED
         if caller.has_token and not caller.is_known and scope["path"] not in SAME_FOR_ALL:
-            caller, answer = await self._answer(Job(scope, b"", caller, self._strangers, recognise, self._limits))
-        if answer is GO_ON:
+            caller, answer = await self._answer(Job(scope, b"", caller, self._strangers, authenticate, self._limits))
+        if answer is AUTHENTICATED:
             body = await _read(headers, caller, receive, connection)
             lane = self._lane_of(scope["path"], caller)
             if body is None:
@@ -81,7 +80,7 @@ class Front:
             else:
                 caller, answer = await self._answer(Job(scope, body, caller, lane, self._ask, self._limits))
         if answer is None or connection.transport.is_closing():
-            connection.forsake(scope)
+            connection.mark_disconnected(scope)
             return
         metrics.count_answer(answer.status, time.monotonic() - began)
         connection.answered(len(answer.body), caller.name, caller.is_known)
@@ -89,7 +88,7 @@ class Front:
         await send({"type": "http.response.body", "body": answer.body})
 
     async def _answer(self, job: Job) -> tuple[Caller, Answer | None]:
-        """With what is known of the caller now. None: he has hung up."""
+        """Runs the job. Returns the updated caller, and the answer or None if the caller has disconnected."""
         connection: Connection = job.scope["state"]["connection"]
         connection.begin(job)
         self._jobs += 1
@@ -108,14 +107,14 @@ class Front:
         return Lane(threads, self._limits.threads_per_user, self._limits.queue_per_user, self._start, may_begin)
 
     def _watch(self) -> None:
-        """How late the event loop is, again and again while there are requests."""
+        """Keeps measuring the event loop's lag while there are requests."""
         loop = asyncio.get_running_loop()
 
         def look() -> None:
             self._pace.notice(loop.time() - due)
             sys.setswitchinterval(SHORT_S if self._pace.is_slowing else self._usual_s)
             for lane in (self._users, self._pages, self._visitors, self._strangers):
-                lane.go_on()
+                lane.start_waiting()
             self._is_watching = False
             if self._jobs:
                 self._watch()
@@ -132,7 +131,7 @@ class Front:
         return self._strangers if path.startswith("/api/") else self._visitors
 
     def _enter(self, job: Job) -> None:
-        """Into its lane, or behind the same question of somebody else."""
+        """Queues the job in its lane, or lets it share the answer of an identical request."""
         if job.scope["path"] not in SAME_FOR_ALL:
             job.enter()
             return
@@ -144,7 +143,7 @@ class Front:
             found = None if answer.cancelled() else answer.result()
             if found is not None:
                 job.finish(found)
-            elif not job.answer.done():  # whoever asked first has hung up
+            elif not job.answer.done():  # the first caller has disconnected
                 self._enter(job)
 
         if first is not None and not first.answer.done():
@@ -159,7 +158,7 @@ class Front:
         self._threads.run(partial(self._run, job, asyncio.get_running_loop()))
 
     def _run(self, job: Job, loop: asyncio.AbstractEventLoop) -> None:
-        """In a thread."""
+        """Runs the job in a thread."""
         environ: dict[str, Any] = {}
         answer = None
         begun = time.thread_time()
@@ -168,13 +167,13 @@ class Front:
                 answer = job.ask(job, environ)
         except Cancelled:
             pass
-        except Exception:  # a fault of the server, for Django answers the errors of its views itself
+        except Exception:  # this is a bug of the server, because Django handles the errors of its views
             logger.exception("%s %s failed", job.scope["method"], job.scope["path"])
             answer = problem(internal(job.scope["method"]))
         loop.call_soon_threadsafe(self._ended, job, answer, environ, time.thread_time() - begun)
 
     def _ended(self, job: Job, answer: Answer | None, environ: dict[str, Any], cpu_s: float) -> None:
-        """On the loop again."""
+        """Finishes the job on the event loop."""
         self._threads.done()
         self._pace.used(job.caller.name, cpu_s)
         name = job.caller.name
@@ -187,7 +186,7 @@ class Front:
 async def _read(
     headers: dict[bytes, bytes], caller: Caller, receive: Callable[..., Any], connection: Connection
 ) -> bytes | None:
-    """The whole body, or b"" if it is to be refused; None if the caller hangs up before its end."""
+    """Returns the body, b"" if Django will refuse it, or None if the caller disconnects first."""
     most = settings.MAX_BODY_BYTES if caller.is_known else STRANGER_BODY_BYTES
     if b"transfer-encoding" in headers or int(headers.get(b"content-length") or 0) > most:
         return b""

@@ -1,9 +1,9 @@
-"""One complete request, from its place in a queue to its answer.
+"""Tracks one request from its queue to its answer.
 
-It has `queue_s` seconds to get a thread, and `request_s` seconds in all. When its time is up, or its caller hangs up,
-it leaves the queue; if it already runs, its work at the nodes is cancelled. Its thread counts as taken until it ends.
+A request has `queue_s` seconds to get a thread, and `request_s` seconds in total. If it times out or its caller
+disconnects, it leaves the queue, or its work on the nodes is cancelled. Its thread counts as busy until it returns.
 
-*Invariant*: there is one answer, the first one; None if nobody waits for it any more.
+*Invariant*: only the first answer counts. It is None if the caller has disconnected.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ Ask = Callable[["Job", dict[str, Any]], Answer]
 
 
 class Job:
-    """`scope`: the request's, as ASGI has it. `ask` gives the answer, in a thread, and fills the WSGI environment."""
+    """`scope` is the request's ASGI scope. `ask` runs in a thread, fills the WSGI environment and returns the
+    answer."""
 
     def __init__(self, scope: Any, body: bytes, caller: Caller, lane: Lane[Job], ask: Ask, limits: Limits) -> None:
         self.scope, self.body, self.caller, self.ask = scope, body, caller, ask
@@ -37,18 +38,18 @@ class Job:
         self._until, self._last = now + limits.queue_s, now + limits.request_s
 
     def enter(self) -> None:
-        """Into the queue, and to a thread if one is free."""
+        """Queues the job. It starts at once if a thread is free."""
         try:
             self.lane.enter(self, self.caller.name)
         except Full:
-            self.finish(self._refusal("has too many requests that wait"))
+            self.finish(self._refusal("has too many queued requests"))
 
     def begin(self) -> None:
-        """It has a thread."""
+        """Records that the job has a thread."""
         self._begun, self._until = True, self._last
 
     def leave(self, name: str) -> None:
-        """Its thread is free again. `name`: of the caller, as he was known when it began."""
+        """Frees the job's thread. `name` is the name that the caller had when the job began."""
         self.lane.leave(self, name)
 
     def finish(self, answer: Answer | None) -> None:
@@ -63,7 +64,7 @@ class Job:
         self._stop(None)
 
     def _stop(self, answer: Answer | None) -> None:
-        if self.answer.done() and not self.answer.cancelled():  # cancelled: the server ends
+        if self.answer.done() and not self.answer.cancelled():  # a shutdown cancels the future
             return
         self.finish(answer)
         if self._begun:
@@ -72,7 +73,7 @@ class Job:
             self.lane.leave(self, self.caller.name)
 
     def _refusal(self, why: str) -> Answer:
-        """429 if the caller's own requests are in the way, 503 if it is those of all others."""
+        """Returns 429 if the caller's own requests cause the wait, or 503 if other callers do."""
         seconds, is_busy = self.lane.retry_after(self.caller.name), self.lane.is_served(self.caller.name)
         code = "too_many_requests" if is_busy else "unavailable"
         words = f"The caller {why}. Nothing happened. Try again in {seconds} s."

@@ -1,4 +1,4 @@
-"""The limits of the web server, each with its variable: `connections` is set by `TXSTORE_WEB_CONNECTIONS`."""
+"""Defines the web server's limits. Each has a variable, such as `TXSTORE_WEB_CONNECTIONS` for `connections`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MOST = 1_000_000
 
 @dataclass(frozen=True)
 class Limits:
-    """Numbers above 0; docs/operations.md says what each means."""
+    """All limits are positive. docs/operations.md explains them."""
 
     threads: int = 64
     threads_per_user: int = 16
@@ -26,7 +26,7 @@ class Limits:
 
 
 def limits_from(environment: Mapping[str, str]) -> Limits:
-    """The defaults, or what the environment says; ImproperlyConfigured for what is no whole number above 0."""
+    """Reads the limits from the environment. Raises ImproperlyConfigured unless each is a positive integer."""
     found = {}
     for field in fields(Limits):
         name = f"TXSTORE_WEB_{field.name.upper()}"

@@ -1,8 +1,5 @@
-"""Django's middleware for people with browsers, which leaves the API's requests alone: they have no session, no cookie
-and no messages, and to prepare those costs a tenth of what Django does for one of them (measured: 25 of 250 µs).
-
-Subclasses, so that Django's checks still find what the admin needs.
-"""
+"""Makes Django's middleware for browsers skip API requests, which need no session, cookies or messages. That saves 25
+of 250 µs per request. These classes are subclasses, so that the admin's system checks still find them."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ logger = logging.getLogger("txstore.pages")
 
 
 class ForBrowsers:
-    """Passes by whatever is for the API. Its views take no cookie for a token, so that nothing can be forged."""
+    """Skips API requests. The API never authenticates by cookie, so they cannot be forged across sites."""
 
     get_response: Any
 
@@ -41,16 +38,16 @@ class ForBrowsers:
 
 
 class Policies(ForBrowsers, CSPMiddleware):
-    """The headers of txstore/config/headers.py."""
+    """Sets the headers that txstore/config/headers.py defines."""
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         response.headers["Permissions-Policy"] = UNUSED
         return super().process_response(request, response)
 
 
-class Queries:
-    """Tells 400 for a page whose address has parameters that it can't read. Django's admin hands some of them to the
-    database as they are, and fails by what comes back: a number beyond 64 bits, a NUL, a year before Christ."""
+class BadQueries:
+    """Answers 400 if a page cannot use its query parameters. Django's admin passes some of them to the database
+    unchecked, and fails on a number beyond 64 bits, a NUL, or a negative year."""
 
     UNREADABLE = (
         ValueError, OverflowError, DataError, FieldDoesNotExist, FieldError, ValidationError,
@@ -64,7 +61,7 @@ class Queries:
         return self._get_response(request)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """None: the server's own fault, which is a 500 with its trace in the log."""
+        """Returns None for a fault of the server, which Django logs and answers with 500."""
         if request.method not in ("GET", "HEAD") or not request.GET or not isinstance(error, self.UNREADABLE):
             return None
         logger.warning("%s cannot read its parameters: %s: %s", request.path, type(error).__name__, error)
@@ -76,12 +73,12 @@ class Sessions(ForBrowsers, SessionMiddleware):
     pass
 
 
-class Forgeries(ForBrowsers, CsrfViewMiddleware):
+class Csrf(ForBrowsers, CsrfViewMiddleware):
     pass
 
 
 class Users(ForBrowsers, AuthenticationMiddleware):
-    """It also tells the web server whose session this is, if a page has asked for the user."""
+    """Also reports the session's user to the web server, if the page has loaded that user."""
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         user = getattr(request, "_cached_user", None)

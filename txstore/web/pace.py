@@ -1,12 +1,11 @@
-"""Slows the busiest callers down when others would notice them.
+"""Slows the busiest callers down when they would delay the others.
 
-Python runs one thread at a time, so whatever one caller has computed makes all others wait. The event loop waits as
-well: it notices by how much a timer is late. While it is late, all callers together get less and less CPU time, and
-when it is not, they get more again. (TCP finds its share of a line in the same way.) This time is divided by max-min
-fairness: who needs less than an equal share gets all that he needs, and the others share the rest equally. The next
-request of a caller who has used more than that waits in his queue for a while. Small callers never wait here.
+Python runs one thread at a time, so one caller's work delays all others and the event loop. While the loop lags, the
+CPU budget of all callers shrinks, and otherwise it grows again, as in TCP's congestion control. The budget is divided
+by max-min fairness: small callers get all they need, and the others share the rest equally. A caller that has exceeded
+its share waits in its queue for a while.
 
-*Invariant*: all of it runs on the event loop.
+*Invariant*: this code runs only on the event loop.
 """
 
 from __future__ import annotations
@@ -17,36 +16,36 @@ from collections.abc import Callable, Iterable
 
 LATE_S = 0.01
 LESS, MORE = 0.9, 0.01
-LEAST, MOST = 0.1, 2.0  # seconds of CPU time in a second; a password's hash is computed beside other threads
-SMALL = 0.05  # nobody waits who uses less in a second: 40 point reads, say
-LATELY_S = 1.0  # what was used before counts little
+LEAST, MOST = 0.1, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
+SMALL = 0.05  # a caller below this rate (about 40 point reads a second) never waits
+LATELY_S = 1.0  # the time constant with which past usage decays
 
 
 class Pace:
-    """`clock`: in seconds."""
+    """Tracks each caller's CPU time. `clock` returns seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._rate = MOST
         self._share = math.inf
         self._noticed_at = clock()
-        self._used: dict[str, float] = {}  # seconds of CPU time lately
+        self._used: dict[str, float] = {}  # recent CPU seconds, by caller
 
     def used(self, caller: str, cpu_s: float) -> None:
-        """A request of his took so much CPU time."""
+        """Adds the CPU time of one request."""
         self._used[caller] = self._used.get(caller, 0.0) + cpu_s
 
     def may_begin(self, caller: str) -> bool:
-        """May his next request have a thread now?"""
+        """Returns whether the caller's next request may start now."""
         return self._used.get(caller, 0.0) <= self._share
 
     @property
     def is_slowing(self) -> bool:
-        """Are there several callers, and was the event loop late lately?"""
+        """Returns whether there are several callers and the event loop has lagged recently."""
         return self._rate < MOST and len(self._used) > 1
 
     def notice(self, late_s: float) -> None:
-        """A timer of the event loop was so late. To be called many times a second while there are requests."""
+        """Adjusts the budget to the event loop's lag. Call it many times a second while there are requests."""
         self._rate = max(LEAST, self._rate * LESS) if late_s > LATE_S else min(MOST, self._rate + MORE)
         now = self._clock()
         kept = math.exp((self._noticed_at - now) / LATELY_S)
@@ -56,7 +55,7 @@ class Pace:
 
 
 def fair_share(needs: Iterable[float], rate: float) -> float:
-    """The most that one may have so that all together have `rate`; infinite if they need less."""
+    """Returns the cap per caller at which all together use `rate`, or infinity if they need less."""
     ordered = sorted(needs)
     for place, need in enumerate(ordered):
         others = len(ordered) - place

@@ -22,22 +22,20 @@ from txstore.web.front import Front
 from txstore.web.limits import Limits
 
 OTHER_FILES = 512
-"""Descriptors that are kept for connections to the nodes, databases and static files."""
+"""This many descriptors are reserved for connections to nodes and databases, and for static files."""
 
 
-def spare_garbage() -> None:
-    """Keep Python's garbage collection short, for nothing else runs meanwhile.
-
-    It looks at all objects again and again, those of Django too, which took half a second under load. What is loaded
-    now stays for ever, so it need not be looked at."""
+def freeze_loaded_objects() -> None:
+    """Excludes everything loaded so far from garbage collection, which otherwise paused the server for half a
+    second."""
     get_resolver().url_patterns  # noqa: B018  (loads all pages)
     gc.collect()
     gc.freeze()
 
 
 def serve(application: Callable[..., Any], address: str, port: int, limits: Limits) -> None:
-    """Until SIGINT or SIGTERM; requests that run then have a few seconds to end."""
-    spare_garbage()
+    """Serves until SIGINT or SIGTERM, and then gives running requests a few seconds to finish."""
+    freeze_loaded_objects()
     connections = min(limits.connections, max(1, _descriptors() - OTHER_FILES))
     crowd = Crowd(connections, limits.buffer_mb << 20)
     metrics.gauges["txstore_http_connections"] = partial(len, crowd)
@@ -65,14 +63,14 @@ def serve(application: Callable[..., Any], address: str, port: int, limits: Limi
 
 
 class Server(uvicorn.Server):
-    """Sweeps the crowd once a second. uvicorn's own call-back waits while the wall clock is behind what it was."""
+    """Sweeps the crowd once a second. uvicorn's own periodic callback stalls if the wall clock is set back."""
 
     def __init__(self, config: uvicorn.Config, crowd: Crowd) -> None:
         super().__init__(config)
         self._crowd = crowd
 
     async def on_tick(self, counter: int) -> bool:
-        """uvicorn's: ten times a second."""
+        """uvicorn calls this ten times a second."""
         if counter % 10 == 0:
             self._crowd.sweep()
         return await super().on_tick(counter)
@@ -83,7 +81,7 @@ class Server(uvicorn.Server):
 
 
 def _descriptors() -> int:
-    """How many this process may have, after it has asked for as many as it can get."""
+    """Raises this process's limit on file descriptors as far as possible, and returns it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     return most

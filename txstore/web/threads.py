@@ -1,7 +1,6 @@
-"""The threads that requests run in.
+"""Provides the pool of threads that run requests. Each thread has its own connection to Django's database.
 
-A new one is only started when all others are at work, so there are as many as ever worked at a time, each with its own
-connection to Django's database. (`ThreadPoolExecutor` does the same, and took a fifth of the server's own time for it.)
+A new thread starts only when all others are busy. `ThreadPoolExecutor` took a fifth of the server's time for this.
 """
 
 from __future__ import annotations
@@ -12,14 +11,14 @@ from queue import SimpleQueue
 
 
 class Threads:
-    """Used by the event loop alone. The caller limits how many tasks there are at a time."""
+    """Only the event loop uses this pool. The caller limits the number of concurrent tasks."""
 
     def __init__(self) -> None:
         self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._busy = self._count = 0
 
     def run(self, task: Callable[[], None]) -> None:
-        """Have a thread call the task, which raises nothing; `done` is to be called when it has ended."""
+        """Runs the task in a thread. The task must not raise, and the caller must call `done` afterwards."""
         self._busy += 1
         if self._busy > self._count:
             self._count += 1

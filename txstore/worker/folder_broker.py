@@ -1,13 +1,10 @@
-"""The broker that needs no server: kombu's transport over a folder, with repairs.
+"""Provides a Celery broker that needs no server. It is kombu's filesystem transport, with these fixes:
 
-A file appears whole or not at all, also after a power loss: kombu creates it first and writes it afterwards, so that a
-worker may find it empty. A message that is damaged all the same does not fit its checksum: it is set aside as
-`NAME.damaged`, and the log tells of it, where Celery's worker would end. A damaged list of an exchange's queues is set
-aside, too, and made anew.
-
-A message that is taken does not leave the folder before it is deleted: kombu moves it through the system's directory
-for temporary files. And the folder is bounded: while nobody takes messages, the oldest go, so that a worker that was
-away for a day finds no hundred thousand of them.
+- Files are written atomically. kombu creates them first, so a worker could read an empty one.
+- Messages have a checksum. A damaged one is logged and renamed to `NAME.damaged` instead of crashing the worker.
+- A damaged list of an exchange's queues is set aside and rebuilt.
+- A message stays in the folder until it is deleted. kombu moves it through the system's temporary directory.
+- The folder is bounded. While no worker runs, the oldest messages are dropped.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from typing import Any
 from kombu.transport import filesystem
 from kombu.utils.json import dumps, loads
 
-from txstore.config.home import write_whole
+from txstore.config.home import write_atomically
 
 MESSAGES_MAX = 1_000
 
@@ -35,12 +32,12 @@ logger = logging.getLogger(__name__)
 
 
 class Channel(filesystem.Channel):
-    """Both `data_folder_in` and `data_folder_out` name the folder. Names sort in the order of putting."""
+    """Both `data_folder_in` and `data_folder_out` name the folder. File names sort in the order of sending."""
 
     def _put(self, queue: str, payload: Any, **_: Any) -> None:
         folder = Path(self.data_folder_out)
         self._make_room(folder)
-        write_whole(folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg", _sealed(dumps(payload)))
+        write_atomically(folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg", _sealed(dumps(payload)))
 
     def _get(self, queue: str) -> Any:
         folder = Path(self.data_folder_in)
@@ -51,7 +48,7 @@ class Channel(filesystem.Channel):
                     (folder / name).rename(taken)
                     payload = loads(_opened(taken.read_text()))
                 except FileNotFoundError:
-                    continue  # another worker was quicker, or room was made
+                    continue  # another worker took it, or it was dropped to make room
                 except ValueError as error:
                     _set_aside(taken, folder / f"{name}.damaged", error)
                     continue
@@ -60,7 +57,7 @@ class Channel(filesystem.Channel):
         raise Empty
 
     def get_table(self, exchange: str) -> list[Any]:
-        """The queues of an exchange; if their list is damaged, those that this program has declared."""
+        """Returns the queues of an exchange. A damaged list is rebuilt from this program's declarations."""
         table = self._table(exchange)
         if table is None:
             for binding in self.state.exchanges.get(exchange, {}).get("table", []):
@@ -69,7 +66,7 @@ class Channel(filesystem.Channel):
         return table or []
 
     def _table(self, exchange: str) -> list[Any] | None:
-        """None if it was damaged: it is set aside."""
+        """Reads the list of queues. If it is damaged, sets it aside and returns None."""
         try:
             return list(super().get_table(exchange))
         except (ValueError, TypeError) as error:
@@ -81,31 +78,31 @@ class Channel(filesystem.Channel):
         with _locked(self.control_folder):
             table, binding = self._table(exchange) or [], (routing_key or "", pattern or "", queue or "")
             if binding not in table:
-                write_whole(self._exchange_file(exchange), dumps([binding, *table]))
+                write_atomically(self._exchange_file(exchange), dumps([binding, *table]))
 
     def _make_room(self, folder: Path) -> None:
-        """What a process that died left half done goes like the oldest messages, and so does what is damaged."""
+        """Deletes the oldest files, including damaged ones and those that a crashed process left behind."""
         names = sorted(os.listdir(folder))
         for name in names[: max(0, len(names) - MESSAGES_MAX + 1)]:
             (folder / name).unlink(missing_ok=True)  # a worker may have taken it just now
 
 
 def _sealed(payload: str) -> str:
-    """With its checksum in a line before it."""
+    """Prefixes the payload with a line that holds its checksum."""
     return f"{hashlib.sha256(payload.encode()).hexdigest()}\n{payload}"
 
 
 def _opened(text: str) -> str:
-    """The inverse of `_sealed`; ValueError if it is damaged."""
+    """Verifies and strips the checksum. Raises ValueError if the text is damaged."""
     payload = text.partition("\n")[2]
     if text != _sealed(payload):
-        raise ValueError("the checksum is another one")
+        raise ValueError("the checksum does not match")
     return payload
 
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """One program at a time."""
+    """Locks the folder against other processes."""
     folder.mkdir(exist_ok=True)
     fd = os.open(folder, os.O_RDONLY)
     try:
@@ -116,9 +113,9 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _set_aside(file: Path, aside: Path, error: Exception) -> None:
-    with suppress(FileNotFoundError):  # another program has done so
+    with suppress(FileNotFoundError):  # another process has already moved it
         file.replace(aside)
-    logger.error("%s is damaged, so what it asked for is not done; it is set aside: %r", aside, error)
+    logger.error("%s is damaged, so it is ignored and set aside: %r", aside, error)
 
 
 class Transport(filesystem.Transport):

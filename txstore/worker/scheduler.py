@@ -1,7 +1,7 @@
-"""Beat's scheduler: the rows of the admin, as soon as their table is there, whatever the wall clock does.
+"""Schedules beat's tasks from the rows in the admin, and copes with jumps of the wall clock.
 
-Celery works out from the wall clock when a task is due, and keeps that. When the clock is set, it is worked out anew:
-else no task would run until the clock shows again what it showed before.
+Celery caches the wall time at which each task is due. This scheduler recomputes those times after a jump. Otherwise no
+task would run until a clock that was set back had caught up.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 from monitoring.checks import signs
 from txstore.machine.database import wait_until_migrated
 
-SET_S = 1.0  # by so much the wall clock runs away from the steady one only if somebody sets it
+SET_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
 
 logger = logging.getLogger(__name__)
 
 
 class Entry(ModelEntry):
     def is_due(self) -> Any:
-        """A last run that lies ahead was before the clock was put back."""
+        """Treats a last run in the future as now, because the clock has been set back."""
         self.last_run_at = min(self.last_run_at, self._default_now())
         return super().is_due()
 
 
 class Scheduler(DatabaseScheduler):
-    """Celery makes it before it tells anybody that beat begins, and it reads its rows at once: so it waits itself."""
+    """Waits for the migrations itself, because Celery reads the schedule before it sends any start-up signal."""
 
     Entry = Entry
     _ahead_s: float | None = None
@@ -38,15 +38,16 @@ class Scheduler(DatabaseScheduler):
         super().setup_schedule()
 
     def schedules_equal(self, *args: Any, **kwargs: Any) -> bool:
-        """Celery asks at least every two seconds whether what it worked out still holds."""
+        """Reports a change after a clock jump, so that Celery recomputes the schedule. Celery asks every two
+        seconds."""
         return not self._is_clock_set() and bool(super().schedules_equal(*args, **kwargs))
 
     def _is_clock_set(self) -> bool:
         before, self._ahead_s = self._ahead_s, time.time() - time.monotonic()
         if before is None or abs(self._ahead_s - before) < SET_S:
             return False
-        logger.warning("the clock was set by %+.0f s: beat works out anew when tasks are due", self._ahead_s - before)
-        self._initial_read = True  # read all rows again: the last reading may lie ahead, too
+        logger.warning("the clock was set by %+.0f s: beat recomputes when tasks are due", self._ahead_s - before)
+        self._initial_read = True  # rereads all rows, because the time of the last read may be in the future too
         return True
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:

@@ -15,7 +15,7 @@ from txstore.operations import verbs
 
 
 class Command(BaseCommand):
-    help = "Ask or change something of the cluster."
+    help = "Inspect or change the cluster."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:

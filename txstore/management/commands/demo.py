@@ -1,4 +1,4 @@
-"""`manage.py demo`: a bank on the running cluster, a node killed under load, and the proof that no money was lost."""
+"""`manage.py demo` runs a bank on the cluster, kills a node under load, and proves that no money was lost."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from nodes.client import Cluster
 from nodes.errors import StoreError
 from txstore.config.home import UP, Home, HomeError
 from txstore.demo.screen import Screen
-from txstore.demo.tour import Tour, Wishes
+from txstore.demo.tour import Options, Tour
 
 READY_S = 30.0
 INTERRUPTED = 130
@@ -31,9 +31,9 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--accounts", type=_whole(2, 1_000_000), default=100_000, help="default 100000")
-        parser.add_argument("--seconds", type=_whole(3, 600), default=30, help="of transfers; default 30")
-        parser.add_argument("--clients", type=_whole(1, 256), default=16, help="threads that move money; default 16")
+        parser.add_argument("--accounts", type=_integer(2, 1_000_000), default=100_000, help="default 100000")
+        parser.add_argument("--seconds", type=_integer(3, 600), default=30, help="how long transfers run; default 30")
+        parser.add_argument("--clients", type=_integer(1, 256), default=16, help="threads that move money; default 16")
         parser.add_argument("--no-kill", action="store_true", help="kill no node")
         parser.add_argument("--yes", action="store_true", help="do not ask before a node is killed")
 
@@ -43,9 +43,9 @@ class Command(BaseCommand):
         try:
             with _alone(home), _connected(home, clients) as cluster:
                 kills = not no_kill and (yes or _agrees())
-                holds = self._play(Tour(home, cluster, screen, Wishes(accounts, seconds, clients, kills)))
+                holds = self._play(Tour(home, cluster, screen, Options(accounts, seconds, clients, kills)))
         except KeyboardInterrupt:
-            raise CommandError("Stopped. The next run begins where it can.", returncode=INTERRUPTED) from None
+            raise CommandError("Stopped. The next run reuses the accounts.", returncode=INTERRUPTED) from None
         if not holds:
             raise CommandError("The proof does not hold.", returncode=1)
         screen.say("The proof holds.")
@@ -62,7 +62,7 @@ class Command(BaseCommand):
             raise CommandError(f"The proof could not be made: {error}", returncode=1) from error
 
 
-def _whole(least: int, most: int) -> Callable[[str], int]:
+def _integer(least: int, most: int) -> Callable[[str], int]:
     def read(text: str) -> int:
         if not text.isascii() or not text.isdecimal() or not least <= int(text) <= most:
             raise ArgumentTypeError(f"a whole number from {least} to {most}, not {text!r}")
@@ -82,7 +82,7 @@ def _agrees() -> bool:
 
 @contextmanager
 def _alone(home: Home) -> Iterator[None]:
-    """CommandError when there is no home, or another demo runs on it."""
+    """Locks the demo. Raises CommandError if there is no home, or if another demo runs on it."""
     if not home.exists():
         raise CommandError(f"There is no cluster at {home.path}: start one with `{UP}`.", returncode=2)
     with (home.path / "demo.lock").open("a") as lock:
@@ -95,12 +95,12 @@ def _alone(home: Home) -> Iterator[None]:
 
 @contextmanager
 def _connected(home: Home, clients: int) -> Iterator[Cluster]:
-    """A client of the home's cluster, once every group has a leader; CommandError when that takes too long."""
+    """Yields a client once every group has a leader. Raises CommandError if that takes too long."""
     try:
         addresses, secret = home.node_addresses(), home.cluster_secret()
         home.shape()
     except (OSError, HomeError) as error:
-        raise CommandError(f"{home.path} is no home of a cluster: {error}", returncode=2) from error
+        raise CommandError(f"{home.path} is not the home of a cluster: {error}", returncode=2) from error
     with Cluster.connect(",".join(addresses), secret=secret, max_connections=clients + 8) as cluster:
         deadline = time.monotonic() + READY_S
         while why := _unready(cluster):

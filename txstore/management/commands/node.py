@@ -1,4 +1,4 @@
-"""`manage.py node n4`: run one more node on the home of `up`, in the foreground; it asks to be let in."""
+"""`manage.py node n4` runs one more node on this home in the foreground. The node asks to join the cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from nodes.errors import StoreError
 from txstore import store
-from txstore.config.home import MANAGE, Home, HomeError, for_the_owner_alone, module_search
+from txstore.config.home import MANAGE, Home, HomeError, module_search, private_files
 from txstore.machine.supervisor import is_held, runner
 from txstore.machine.up import FIRST_NODE_PORT, FOR_LONE_PROGRAMS, PORT_MAX, is_free
 from txstore.operations import members
@@ -24,17 +24,17 @@ PORTS_TRIED = 100
 
 class Command(BaseCommand):
     help = (
-        "Run a node that joins the cluster of `up`, in the foreground, until Ctrl-C. It asks to be let in, which"
-        f" `{MANAGE} cluster add-node` does. A later `up` on this home starts it with the others."
+        "Run a node that joins the cluster of `up`, in the foreground, until Ctrl-C. It asks to join, and"
+        f" `{MANAGE} cluster add-node` adds it. A later `up` on this home starts it with the others."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("node", type=node_number, help="its name, such as n4: a number that no node ever had")
-        parser.add_argument("--port", type=_port, help="to listen on; else the one it had, or the next that is free")
+        parser.add_argument("--port", type=_port, help="the port (default: its previous one, or the next free one)")
 
     def handle(self, *, node: int, port: int | None, **_: Any) -> None:
-        with for_the_owner_alone():
+        with private_files():
             self._serve(node, port)
 
     def _serve(self, node: int, port: int | None) -> None:
@@ -56,27 +56,27 @@ class Command(BaseCommand):
 
 
 def _address(home: Home, node: int, port: int | None) -> str:
-    """Where it listens; HomeError for a port that is taken."""
+    """Returns the node's address. Raises HomeError if the port is taken."""
     kept = home.joined_addresses().get(node, "")
     if not port and not kept:
         port = _next_free(int(os.environ.get("TXSTORE_NODE_PORT") or FIRST_NODE_PORT) + node - 1)
     address = f"127.0.0.1:{port}" if port else kept
     if not is_free(int(address.rpartition(":")[2])):
-        raise HomeError(f"{address} is taken by another program. Another port is named with --port.")
+        raise HomeError(f"{address} is taken by another program. Choose another port with --port.")
     return address
 
 
 def _next(node: int, address: str) -> str:
-    """What is to be done next; HomeError if the cluster knows the node as gone, or at another address."""
+    """Returns the next step for the user. Raises HomeError if the node was removed or has another address."""
     try:
         found = members.member(store.cluster().status(wide=True, timeout=STATUS_S), node)
     except StoreError as error:
         return f"looks for the cluster, which does not answer now: {error}"
     if found is None or found.state == WAITING:
         add = f"{MANAGE} cluster add-node n{node}"
-        return f"asks to be let in. Let it in, in another terminal:\n  {add}"
+        return f"asks to be let in. Add it from another terminal:\n  {add}"
     if found.state == GONE:
-        raise HomeError(f"n{node} was removed from this cluster, and a number is given once: take another one.")
+        raise HomeError(f"n{node} was removed from this cluster, and numbers are not reused: choose another one.")
     if found.address != address:
         raise HomeError(f"n{node} is a member, and the others dial it at {found.address}: leave --port out.")
     return "is a member of the cluster."
@@ -94,7 +94,7 @@ def _refuse_running(home: Home, node: int) -> None:
 
 
 def _next_free(first: int) -> int:
-    """The first free port from `first` on."""
+    """Returns the first free port, starting at `first`."""
     for port in range(first, min(first + PORTS_TRIED, PORT_MAX + 1)):
         if is_free(port):
             return port

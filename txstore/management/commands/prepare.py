@@ -1,7 +1,4 @@
-"""`manage.py prepare`: make Django's database ready, before the web server, worker and beat use it.
-
-It may be repeated: a user that exists is left as it is. `up` does this by itself.
-"""
+"""`manage.py prepare` migrates Django's database and creates the user admin. It can be repeated, and `up` runs it."""
 
 from __future__ import annotations
 
@@ -16,12 +13,12 @@ from txstore.machine import database
 
 
 class Command(BaseCommand):
-    help = "Make or change the tables of Django's database, and the user admin if there is none."
+    help = "Migrate Django's database, and create the user admin if there is none."
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> None:
         database.refuse_newer()
-        database.write_ahead()
+        database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
         users = get_user_model().objects
         if not users.filter(username="admin").exists():

@@ -1,4 +1,4 @@
-"""`manage.py reset`: delete the home, after asking."""
+"""`manage.py reset` deletes the home after asking for confirmation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`manage.py selfcheck`: workloads on the running cluster, and a checker's verdict on what their clients were told."""
+"""`manage.py selfcheck` runs workloads on the cluster, and checks that their history is strictly serializable."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ INTERRUPTED = 130
 
 class Command(BaseCommand):
     help = (
-        "Run workloads in scratch tables (txstore_selfcheck_…) of the running cluster, and judge what their clients"
-        " were told: is it strictly serializable? Exit status 0 if all of it is, 1 with the anomalies if not, 2 if it"
-        " could not be found out. The verdicts are kept for the admin."
+        "Run workloads in scratch tables (txstore_selfcheck_…) of the running cluster, and check that their history"
+        " is strictly serializable. The exit status is 0 if it is, 1 if there are anomalies, and 2 if the check"
+        " was inconclusive. The admin shows the verdicts."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         wishes = Wishes()
-        parser.add_argument("--seconds", type=float, default=wishes.seconds, help="of load (10)")
+        parser.add_argument("--seconds", type=float, default=wishes.seconds, help="how long the load runs (10)")
         parser.add_argument("--clients", type=int, default=wishes.clients, help="threads of each workload (3)")
         parser.add_argument("--workloads", default=",".join(WORKLOADS), help=f"some of {','.join(WORKLOADS)}")
 
@@ -52,9 +52,9 @@ class Command(BaseCommand):
             raise CommandError(words, returncode=2) from error
         except KeyboardInterrupt:
             raise CommandError("Stopped; nothing was judged.", returncode=INTERRUPTED) from None
-        app.set_current()  # its broker is the worker's
+        app.set_current()  # sends tasks to the worker's broker
         if not tell_by_worker(kept.flips):
-            self.stderr.write("The broker does not answer: a change of a state is told when the next worker starts.")
+            self.stderr.write("The broker does not answer: state changes will be reported when the next worker starts.")
         self._tell(kept.findings, console)
 
     def _run(self, wishes: Wishes, console: Console) -> Kept:
@@ -81,6 +81,8 @@ class Command(BaseCommand):
                 console.print(f"\n{each.workload}: {anomaly}", markup=False, highlight=False, soft_wrap=True)
         state = worst_of(findings)
         if state != OK:
-            words = "What clients were told is not strictly serializable." if state == FAIL else "It was not found out."
+            words = (
+                "The clients' history is not strictly serializable." if state == FAIL else "The check was inconclusive."
+            )
             raise CommandError(words, returncode=1 if state == FAIL else 2)
-        console.print("What clients were told is strictly serializable.")
+        console.print("The clients' history is strictly serializable.")

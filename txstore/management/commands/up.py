@@ -1,4 +1,4 @@
-"""`manage.py up`: start the whole cluster on this machine, in the foreground."""
+"""`manage.py up` starts the whole cluster on this machine, in the foreground."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from txstore.config.home import Home, HomeError, for_the_owner_alone
+from txstore.config.home import Home, HomeError, private_files
 from txstore.machine import database, up
 from txstore.machine.steps import Steps
 from txstore.machine.supervisor import Supervisor, die_with_parent
@@ -27,15 +27,15 @@ class Command(BaseCommand):
     def handle(self, *, with_parent: bool, **_: Any) -> None:
         if with_parent:
             die_with_parent(os.getppid(), SIGTERM)
-        with for_the_owner_alone():
+        with private_files():
             self._up(Home.from_env())
 
     def _up(self, home: Home) -> None:
         try:
             home.refuse_foreign()
             up.refuse_running(home)
-            wish = up.wish_from(os.environ, home)
-            up.refuse_ports(wish)
+            options = up.options_from(os.environ, home)
+            up.refuse_ports(options)
             database.refuse_unreachable()
             held = up.lock(home)
         except HomeError as error:
@@ -44,21 +44,21 @@ class Command(BaseCommand):
             self.stdout.ending = ""
             steps = Steps(self.stdout)
             steps.say(f"Starting txstore on {home.path}")
-            home.create(wish.shape, wish.addresses(), wish.metrics_port)
+            home.create(options.shape, options.addresses(), options.metrics_port)
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()
-            self._run(home, wish, steps)
+            self._run(home, options, steps)
 
-    def _run(self, home: Home, wish: up.Wish, steps: Steps) -> None:
-        environment = up.environment_for(home, wish, os.environ)
-        os.chdir(home.path)  # Celery looks for modules in the current folder first, and a user may be in any
-        greeter = up.Welcome(home, wish, partial(up.missing, wish.web_port, timeout_s=2.0), steps)
+    def _run(self, home: Home, options: up.Options, steps: Steps) -> None:
+        environment = up.environment_for(home, options, os.environ)
+        os.chdir(home.path)  # Celery imports from the current folder first, and the user may be anywhere
+        greeter = up.Welcome(home, options, partial(up.missing, options.web_port, timeout_s=2.0), steps)
 
         def each_turn() -> float:
-            with suppress(OSError):  # a full disk: at the next turn
-                home.remember_removed()  # now: its folder may be deleted as soon as it has ended
+            with suppress(OSError):  # if the disk is full, the next turn tries again
+                home.remember_removed()  # a node's folder may be deleted as soon as the node has exited
             return greeter.each_turn()
 
-        Supervisor(up.programs(home, wish), environment, steps.say).run(each_turn)
+        Supervisor(up.programs(home, options), environment, steps.say).run(each_turn)
         steps.say("txstore has ended.")

@@ -1,8 +1,7 @@
-"""The verbs of `manage.py cluster`: a module for each.
+"""Each module here is a verb of `manage.py cluster`. For example, `rotate_token` is the verb `rotate-token`.
 
-A module `rotate_token` is the verb `rotate-token`. Its docstring is the verb's help; `add_arguments(parser)`, if it has
-one, says what the verb takes; `run(console, **arguments)` does it, and raises CommandError or a class of `nodes.errors`
-when it could not.
+The module's docstring is the help text, and the optional `add_arguments(parser)` declares the arguments. `run(console,
+**arguments)` does the work, and raises CommandError or a StoreError if it fails.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ from argparse import ArgumentTypeError
 
 
 def node_number(text: str) -> int:
-    """`n2` or `2`, as an argument of a verb."""
+    """Parses an argument such as `n2` or `2`."""
     digits = text.removeprefix("n")
     if not digits.isdecimal():
-        raise ArgumentTypeError(f"{text!r} is no node: they are called n1, n2 and so on")
+        raise ArgumentTypeError(f"{text!r} is not a node: nodes are called n1, n2 and so on")
     return int(digits)

@@ -1,4 +1,4 @@
-"""Let a new node in that asks for it, such as `add-node n4`, and wait until it serves."""
+"""Add a node that has asked to join, and wait until it serves. Example: `add-node n4`."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ def run(console: Console, node: int, no_wait: bool, timeout: float, **_: Any) ->
     if no_wait:
         console.print(f"{name} is let in.")
         return
-    progress.wait(console, lambda status: members.missing_of_joining(status, node), timeout)
-    words = "is a member and serves. It takes over replicas that are missing, or of a node that leaves."
+    progress.wait(console, lambda status: members.joining_progress(status, node), timeout)
+    words = "is a member and serves. It takes over missing replicas and those of leaving nodes."
     console.print(f"{name} {words}", soft_wrap=True)

@@ -1,4 +1,4 @@
-"""Show which nodes are members, leaving, ask to be let in or are gone, and who votes and learns in each group."""
+"""Show the state of each node, and the voters and learners of each group."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Have a node leave for good, dead or alive, and another one take its place, such as `replace-node n2 n4`. Waits until
-it is gone."""
+"""Replace a node, dead or alive, with another member, and wait until it is gone. Example: `replace-node n2 n4`."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from rich.console import Console
 
 from txstore.operations import audit, progress
 from txstore.operations.verbs import node_number
-from txstore.operations.verbs.remove_node import tell_parting
+from txstore.operations.verbs.remove_node import report_leaving
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -22,4 +21,4 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(console: Console, node: int, successor: int, no_wait: bool, timeout: float, **_: Any) -> None:
     nodes = audit.replace_node(node, successor, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
-    tell_parting(console, nodes, node, no_wait, timeout)
+    report_leaving(console, nodes, node, no_wait, timeout)

@@ -1,5 +1,5 @@
-"""Replace the credential of nodes, clients or operators while everything runs, such as `rotate-secret client`. The
-former one is accepted for a minute more."""
+"""Replace the credential of nodes, clients or operators while the cluster runs. The old one stays valid for another
+minute. Example: `rotate-secret client`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from rich.console import Console
 
-from txstore.config.home import write_whole
+from txstore.config.home import write_atomically
 
 # Programs renew their connections within some seconds. A request that began before that may take a minute.
 OVERLAP_S = 65.0
@@ -28,21 +28,21 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, role: str, overlap: float, keep_former: bool, end_former: bool, **_: Any) -> None:
-    """All programs of the home read the file, so there is nobody to tell."""
+    """Rewrites the file. The programs notice the change by themselves."""
     file = settings.HOME.credential_file(role)
     if not file.exists():
         raise CommandError(f"There is no credential yet at {file}: start the cluster with `make up`.")
     if file.stat().st_uid != os.geteuid():
-        raise CommandError(f"{file} belongs to another user, as whom the programs run: give this command as that one.")
+        raise CommandError(f"{file} belongs to the user who runs the cluster: run this command as that user.")
     present = file.read_text().strip().splitlines()[0]
     if not end_former:
         former, present = present, secrets.token_urlsafe(32)
-        write_whole(file, f"{present}\n{former}")
+        write_atomically(file, f"{present}\n{former}")
         console.print(f"The new credential is in {file}", soft_wrap=True)
         if keep_former:
-            console.print(f"The former one is accepted until `rotate-secret {role} --end-former`.", soft_wrap=True)
+            console.print(f"The old credential is accepted until `rotate-secret {role} --end-former`.", soft_wrap=True)
             return
-        console.print(f"The former one is accepted for {overlap:g} s more.")
+        console.print(f"The old credential is accepted for {overlap:g} s more.")
         time.sleep(overlap)
-    write_whole(file, present)
-    console.print("The former one is not accepted any more.")
+    write_atomically(file, present)
+    console.print("The old credential is not accepted any more.")

@@ -9,13 +9,13 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from rich.console import Console
 
-from txstore.config.home import UP, write_whole
+from txstore.config.home import UP, write_atomically
 
 
 def run(console: Console, **_: Any) -> None:
-    """The web server looks at the file for each request, so there is nobody to tell."""
+    """Rewrites the file, which the web server checks for each request."""
     file = settings.HOME.api_token_file
     if not file.exists():
         raise CommandError(f"There is no token yet at {file}: start the cluster with `{UP}`.")
-    write_whole(file, secrets.token_urlsafe(32))
+    write_atomically(file, secrets.token_urlsafe(32))
     console.print(f"The new token is in {file}", soft_wrap=True)

@@ -47,7 +47,7 @@ def _groups(status: dict[str, Any]) -> Table:
 
 
 def _lag(replica: dict[str, Any]) -> str:
-    """`n2 0`: the entries that a replica is behind, or why it has stopped."""
+    """Returns how many entries a replica is behind, such as `n2 0`, or why it has stopped."""
     if replica["stopped"]:
         return f"[red]n{replica['node']} stopped: {escape(replica['stopped'])}[/]"
     return f"n{replica['node']} {replica['lag']}"

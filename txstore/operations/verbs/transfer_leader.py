@@ -1,4 +1,4 @@
-"""Have a node lead a group, such as `transfer-leader s1 n2`. A preferred leader that was away gets its group back."""
+"""Make a node the leader of a group. Example: `transfer-leader s1 n2`. A returning preferred leader takes it back."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-// Readies the theme's pages for Alpine's build without eval, which knows no global names and takes one expression a time.
-// The theme's functions get names, and the few attributes that say more than one expression are said in one.
+// Adapts the theme to Alpine's CSP build, which has no global names and allows only one expression per attribute.
+// This script registers the theme's functions, and rewrites the few attributes that have several expressions.
 (function () {
   "use strict";
 
@@ -13,7 +13,7 @@
         this.activeTab = getCurrentTab() || tab;
         this.$watch("sidebarDesktopOpen", (isOpen) => localStorage.setItem("sidebarDesktopOpen", isOpen ? "1" : "0"));
       },
-      // Where a form is sent, so that the same tab is open afterwards.
+      // Returns a form's target address, so that the same tab is open afterwards.
       address() {
         const hash = this.activeTab && this.activeTab !== "general" ? "#" + this.activeTab : "";
         return location.pathname + location.search + hash;
