@@ -104,6 +104,9 @@ class FakeCluster:
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
         return self._answer("status", wide)
 
+    def metrics(self, timeout: float | None = None) -> list[Any]:
+        return []
+
     def transactions(self, filter: str, limit: int, after: str, search: Any = None) -> Any:
         return self._answer("transactions", (filter, limit, after))
 
@@ -193,7 +196,7 @@ def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
 
 
 def changing(**roster: Any) -> dict[str, Any]:
-    """The same while n2 leaves, n4 takes its place, n5 asks to be let in, and n3 is gone."""
+    """The same while n2 leaves, n4 takes its place, n5 asks to join, and n3 is gone."""
     told = status(second_up=False)
     told |= {"waiting": [[5, "127.0.0.1:7105", "aa"]], "leaving": [[2, 4]], "gone": [3], **roster}
     told["nodes"].append(

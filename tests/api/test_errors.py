@@ -135,7 +135,7 @@ def test_an_unknown_path_is_a_problem(api: Any, path: str, method: str) -> None:
     [
         ("put", "/api/v1/transactions"),
         ("post", f"/api/v1/transactions/{TXN}/trace"),
-        ("delete", f"/api/v1/transactions/{TXN}"),
+        ("put", f"/api/v1/transactions/{TXN}"),
         ("get", f"/api/v1/transactions/{TXN}/fence"),
         ("post", "/api/v1/cluster"),
     ],

@@ -38,7 +38,7 @@ def test_the_members_are_shown_with_what_each_is(cluster: FakeCluster) -> None:
     assert row(printed, "n1") == ["n1", "member", "127.0.0.1:7101", "yes", "2"]
     assert row(printed, "n2")[1:] == ["leaving, n4 takes its place", "127.0.0.1:7102", "no", "1"]
     assert row(printed, "n3") == ["n3", "gone", "-", "-", "-"]
-    assert row(printed, "n5") == ["n5", "asks to be let in", "127.0.0.1:7105", "yes", "-"]
+    assert row(printed, "n5") == ["n5", "asks to join", "127.0.0.1:7105", "yes", "-"]
     assert row(printed, "s0") == ["s0", "n1", "n1 n2", "n4"]
 
 

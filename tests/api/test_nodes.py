@@ -144,7 +144,7 @@ def test_the_page_shows_who_is_there_who_waits_and_how_far_who_leaves_is(client:
         "n2 is leaving 1 of 2 groups are done",
         "It still has a replica of s0.",
         "leaving, n4 takes its place",
-        "n5 asks to be let in 127.0.0.1:7105",
+        "n5 asks to join 127.0.0.1:7105",
         "Add n5",
         "Remove n1",
         "Removed for good: n3.",
@@ -166,7 +166,7 @@ def test_who_may_not_operate_sees_the_nodes_and_gives_no_orders(client: Any, clu
     cluster.answers["status"] = changing()
     client.force_login(user("readers", is_staff=True))
     shown = text_of(client.get(PAGE))
-    assert "n5 asks to be let in" in shown
+    assert "n5 asks to join" in shown
     assert "Add n5" not in shown
     assert "Remove n1" not in shown
     cluster.asked.clear()
@@ -199,7 +199,7 @@ def test_the_second_page_says_what_will_happen(client: Any, cluster: FakeCluster
 @pytest.mark.parametrize(
     ("path", "body", "asked", "logged", "words"),
     [
-        ("5/add/", {}, ("add_node", 5), "add-node n5", "n5 is let in."),
+        ("5/add/", {}, ("add_node", 5), "add-node n5", "n5 was added."),
         ("2/leave/", {}, ("remove_node", (2, False)), "remove-node n2",
          "n2 leaves, any node with room takes its place."),
         ("2/leave/", {"fewer": "on"}, ("remove_node", (2, True)), "remove-node n2 --fewer-replicas",

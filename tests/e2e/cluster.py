@@ -126,7 +126,7 @@ class LocalCluster:
         self._watcher.start()
 
     def join(self, node: int) -> None:
-        """Start a node that is no founder: it asks to be let in."""
+        """Start a node that is no founder: it asks to join."""
         address = f"{HOST}:{free_ports(1)[0]}"
         Home(self.directory).create_joining(node, address)
         self.addresses[node] = address

@@ -57,7 +57,7 @@ def _let_in_and_replace(window: Window, cluster: LocalCluster) -> None:
         assert window.overflow() == 0
         window.shoot(f"nodes-waiting-{width}")
     let_in.click()
-    expect(page.get_by_text("n4 is let in.")).to_be_visible()
+    expect(page.get_by_text("n4 was added.")).to_be_visible()
     while not page.locator("#successor-2 option[value='4']").count():
         window.open("/admin/cluster/nodes/")
     page.select_option("#successor-2", "4")

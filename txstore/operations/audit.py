@@ -44,7 +44,7 @@ def add_node(node: int, by: str, via: str, timeout: float | None = None) -> Node
         by,
         via,
         lambda: _ordered(lambda cluster: cluster.add_node(node, timeout=timeout)),
-        lambda _: "is let in",
+        lambda _: "was added",
     )
 
 

@@ -35,7 +35,7 @@ class Member:
         if self.state == LEAVING:
             successor = node_name(self.successor) if self.successor else "any node with room"
             return f"leaving, {successor} takes its place"
-        return "asks to be let in" if self.state == WAITING else self.state
+        return "asks to join" if self.state == WAITING else self.state
 
 
 def members(status: Status) -> list[Member]:

@@ -64,7 +64,7 @@ def nodes_live(request: HttpRequest) -> HttpResponse:
 @admin.site.admin_view
 def add(request: HttpRequest, node: int) -> HttpResponse:
     _only_operators(request)
-    by, words = request.user.get_username(), f"{node_name(node)} is let in."
+    by, words = request.user.get_username(), f"{node_name(node)} was added."
     return _ordered(request, lambda: give(audit.add_node, [node], by, "admin"), lambda _: words)
 
 

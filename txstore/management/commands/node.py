@@ -74,7 +74,7 @@ def _next(node: int, address: str) -> str:
         return f"looks for the cluster, which does not answer now: {error}"
     if found is None or found.state == WAITING:
         add = f"{MANAGE} cluster add-node n{node}"
-        return f"asks to be let in. Add it from another terminal:\n  {add}"
+        return f"asks to join. Add it from another terminal:\n  {add}"
     if found.state == GONE:
         raise HomeError(f"n{node} was removed from this cluster, and numbers are not reused: choose another one.")
     if found.address != address:

@@ -22,7 +22,7 @@ def run(console: Console, node: int, no_wait: bool, timeout: float, **_: Any) ->
     audit.add_node(node, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
     name = node_name(node)
     if no_wait:
-        console.print(f"{name} is let in.")
+        console.print(f"{name} was added.")
         return
     progress.wait(console, lambda status: members.joining_progress(status, node), timeout)
     words = "is a member and serves. It takes over missing replicas and those of leaving nodes."
