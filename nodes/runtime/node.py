@@ -102,7 +102,7 @@ class Node:
             Endpoint(self.own_metrics, self._loop).start(*self.config.metrics)
         log.info("n%d listens on %s:%d", self.config.node, *self.config.listen)
         if self.number not in self.config.nodes and not self._founder.is_open:
-            log.info("n%d is not a founder: it asks to be let in, until an operator adds it", self.number)
+            log.info("n%d is not a founder: it asks to join, until an operator adds it", self.number)
         if self._founder.is_open and self._founder.founding is not None:
             self._open(self._founder.founding)
         collect_from_now_on()

@@ -30,6 +30,7 @@ from nodes.requests import (
     Trace,
     Transactions,
 )
+from nodes.workload import Workload
 
 TOKEN = "the-token-of-this-test"
 TXN = ids.to_text(ids.mint(7 << 16, 1, 1, 1, "c1", b"abc"))
@@ -53,6 +54,7 @@ class FakeCluster:
             "savepoint": None,
             "rollback_to": None,
             "query": [],
+            "running": Workload(),
             "fate": Fate(TXN, COMMITTED, "happened", 5 << 16),
             "fence": Fate(TXN, "aborted", "did_not_happen", 0, "fenced"),
             "status": status(),
@@ -106,6 +108,12 @@ class FakeCluster:
 
     def metrics(self, timeout: float | None = None) -> list[Any]:
         return []
+
+    def running(self) -> Any:
+        return self._answer("running", None)
+
+    def table_sizes(self) -> Workload:
+        return Workload()
 
     def transactions(self, filter: str, limit: int, after: str, search: Any = None) -> Any:
         return self._answer("transactions", (filter, limit, after))

@@ -22,6 +22,7 @@ from nodes.requests import (
     Transaction,
     Transactions,
 )
+from nodes.workload import Locks, Running, Workload
 from tests.addresses import SAMPLES, addresses
 from tests.admin.conftest import status
 from tests.api.conftest import TXN, FakeCluster
@@ -51,6 +52,7 @@ def told(cluster: FakeCluster) -> FakeCluster:
         "status": status(),
         "transactions": Transactions([telling()], f"7.{OTHER}", {1: 1}),
         "trace": Trace(TXN, fate, telling(), steps),
+        "running": Workload([Running(TXN, 1, 1, "executing", 5, [SECRET])], [Locks(TXN, "s1", 1, [SECRET], OTHER)]),
         "fate": fate,
         "fence": fate,
     }
