@@ -1,8 +1,7 @@
-"""`python -m tests.contract [--seeds N] [--first F]`: the cores alone, in random schedules; exit 1 when one breaks.
+"""`python -m tests.contract [--seeds N] [--first F]` runs random schedules on the logs, and exits with 1 on a failure.
 
-Every seed is four schedules: of either protocol, with the members as they are and with members that change all the
-time. Without --first half of the seeds are fixed and half fresh. What is done is told as it goes: a long search that
-was ended goes on with --first.
+Each seed runs four schedules: both protocols, with fixed and with changing members. Without --first, half of the seeds
+are fixed and half are random. Progress is printed, so an interrupted search can resume with --first.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from tests.contract.random_schedule import RandomSchedule
 
 PROCESSES = 2
 STEPS = 1_000
-TOLD_EVERY = 250
+REPORT_EVERY = 250
 
 
 def _one(seed: int) -> tuple[int, int, list[str]]:
-    """The seed, how often members changed, and what broke."""
+    """Returns the seed, the number of membership changes, and the failures."""
     broken, changed = [], 0
     for core in (PaxosReplica, RaftReplica):
         for kind in (RandomSchedule, ChangingMembers):
             schedule = kind(core, seed)
             try:
                 schedule.run(STEPS)
-            except Exception:  # whatever the code under test raises
+            except Exception:  # the code under test may raise anything
                 broken.append(f"{kind.__name__}({core.__name__}, {seed}).run({STEPS})\n{traceback.format_exc(-3)}")
             changed += getattr(schedule, "changed", 0)
     return seed, changed, broken
@@ -41,7 +40,7 @@ def _one(seed: int) -> tuple[int, int, list[str]]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.contract")
     parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--first", type=int, help="fixed seeds from here on, none fresh")
+    parser.add_argument("--first", type=int, help="run consecutive seeds from this one on, and no random ones")
     arguments = parser.parse_args()
     if arguments.first is not None:
         seeds = list(range(arguments.first, arguments.first + arguments.seeds))
@@ -57,7 +56,7 @@ def main() -> int:
             failed += bool(broken)
             for words in broken:
                 print(f"FAILED {words}", flush=True)
-            if done % TOLD_EVERY == 0:
+            if done % REPORT_EVERY == 0:
                 print(f"{done} seeds, {failed} failed; the last was {seed}", flush=True)
     seconds = time.monotonic() - began
     print(f"{len(seeds)} seeds of the cores, {failed} failed, members changed {changes} times, {seconds:.0f} s")

@@ -1,8 +1,8 @@
-"""A random schedule in which the members change all the time, beside everything else that a random schedule has.
+"""Adds constant membership changes to a random schedule.
 
-Nodes join as learners, become voters, are removed; leaders fall in the middle of it. Whoever was removed is told so by
-a leader that serves, at once or much later, and forgets everything. *Left out*: what the driver never does, such as
-promoting a learner that is not near.
+Nodes join as learners, become voters and are removed, while leaders crash. A removed node learns of its removal from a
+serving leader, at once or much later, and deletes its state.
+*Left out*: steps that the driver never takes, such as promoting a learner that has not caught up.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ class ChangingMembers(RandomSchedule):
         timing = self.rng.choice((Timing(), SMALL))
         self.cluster = LogCluster(core, founders, seed, timing, eager=self.rng.choice((None, 1)), spares=spares)
         self.absent = set(spares)
-        self.left = dict.fromkeys(self.cluster.nodes, 0)  # as of which slot
+        self.left = dict.fromkeys(self.cluster.nodes, 0)  # the slot at which each node left
         self.joined = dict.fromkeys(self.cluster.nodes, 0)
-        self.told: list[tuple[int, Joined]] = []
+        self.announcements: list[tuple[int, Joined]] = []
         self.changed = self.joins = 0
-        self.actions |= {self.change: 15, self.tell: 3, self.hear: 20}
+        self.actions |= {self.change: 15, self.announce: 3, self.hear: 20}
 
-    # -- what changes
+    # -- membership changes
     def change(self) -> None:
-        """A leader that serves proposes some step."""
+        """Lets each serving leader propose a random step."""
         for node in self.cluster.leaders():
             core = self.cluster[node]
             step = self._step(node, core.configuration.members)
@@ -53,30 +53,30 @@ class ChangingMembers(RandomSchedule):
         going = self.rng.choice(members.all)
         return without(members, going) if what == "leave" else None
 
-    def tell(self) -> None:
-        """A leader that serves tells everybody who is a member; they hear of it whenever."""
+    def announce(self) -> None:
+        """Lets each serving leader announce the members. The announcements arrive after any delay."""
         for leader in self.cluster.leaders():
             if (joined := self.cluster.invitation(leader)) is not None:
-                self.told += [(node, joined) for node in self.cluster.nodes]
+                self.announcements += [(node, joined) for node in self.cluster.nodes]
 
     def hear(self) -> None:
-        if self.told:
-            self._hear(*self.told.pop(self.rng.randrange(len(self.told))))
+        if self.announcements:
+            self._hear(*self.announcements.pop(self.rng.randrange(len(self.announcements))))
 
-    def _hear(self, node: int, told: Joined) -> None:
+    def _hear(self, node: int, announcement: Joined) -> None:
         if node in self.absent:
-            if node in told.members.all and told.slot > self.left[node]:
+            if node in announcement.members.all and announcement.slot > self.left[node]:
                 self.absent.discard(node)
-                self.joined[node] = told.slot
-                self.cluster.join(node, told)
+                self.joined[node] = announcement.slot
+                self.cluster.join(node, announcement)
                 self.joins += 1
-        elif node not in told.members.all and self._own_slot(node) <= told.slot:
+        elif node not in announcement.members.all and self._own_slot(node) <= announcement.slot:
             self.absent.add(node)
-            self.left[node] = told.slot
+            self.left[node] = announcement.slot
             self.cluster.leave(node)
 
     def _own_slot(self, node: int) -> int:
-        """As of which chosen members the node holds its replica, whatever its log names besides."""
+        """Returns the slot of the node's newest chosen members, ignoring unchosen entries in its log."""
         known = self.cluster.members[node].known
         return max(known.slot if known is not None else 0, self.joined[node])
 
@@ -91,8 +91,8 @@ class ChangingMembers(RandomSchedule):
     def hold_disk(self) -> None:
         self.cluster.hold_disk(self.rng.choice(sorted(set(self.cluster.nodes) - self.absent)))
 
-    # -- peace
-    def make_peace(self) -> None:
+    # -- healing
+    def heal_and_converge(self) -> None:
         cluster = self.cluster
         cluster.heal()
         for node in cluster.nodes:
@@ -109,10 +109,10 @@ class ChangingMembers(RandomSchedule):
         cluster.run_until(self._all_have_the_end, 400)
 
     def _all_have_the_end(self) -> bool:
-        self.told.clear()
-        self.tell()
-        for node, told in self.told:
-            self._hear(node, told)
+        self.announcements.clear()
+        self.announce()
+        for node, announcement in self.announcements:
+            self._hear(node, announcement)
         members = self.cluster.members
         there = [node for node in self.cluster.nodes if node not in self.absent]
         return all(members[node].data[-1:] == [b"the end"] for node in there)

@@ -19,7 +19,7 @@ def core(request: pytest.FixtureRequest) -> Core:
 
 @pytest.fixture
 def cluster(core: Core) -> LogCluster:
-    """Three nodes; n1 serves."""
+    """Returns three nodes, of which n1 serves."""
     cluster = LogCluster(core)
     assert cluster.elect() == 1
     cluster.run(3)

@@ -1,8 +1,8 @@
-"""A group of replicated-log cores in one process: queue for network, lists for disk and store, calls for time.
+"""Runs a group of `ReplicatedLog` replicas in one process, with a queue as network and lists as disks and stores.
 
-It drives any `ReplicatedLog` the way the driver does (durable, send, apply, answer) and checks at every drain what no
-schedule may break: agreement, order without gaps, the epoch rule, rising epochs, promises behind their records.
-Messages and records pass through their wire form. Nothing here is random but what the caller's rng decides.
+It carries out effects in the driver's order (sync, send, apply, answer). At every drain it checks agreement, gapless
+order, the epoch rule, rising epochs, and that promises follow their records. Messages and records are encoded and
+decoded. All randomness comes from the caller's seed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Envelope(msgspec.Struct):
 
 
 class Copied(NamedTuple):
-    """A store on its way: what it holds, and the epoch in which its node led."""
+    """Holds a store copy in transit, and the epoch in which its sender led."""
 
     applied: list[Entry]
     point: Point
@@ -37,7 +37,7 @@ class Copied(NamedTuple):
 
 
 class Member:
-    """One node: its core (None while it is down), its disk, and what it applied and answered in this life."""
+    """Holds one node's log (None while it is down), its disk, and the entries and reads that it has delivered."""
 
     def __init__(self, node: int) -> None:
         self.node = node
@@ -45,22 +45,22 @@ class Member:
         self.journal: list[Any] = []  # durable records
         self.unsynced: list[tuple[int, list[Any], list[tuple[int, Any]]]] = []  # (mark, records, promises)
         self.disk_holds = False
-        self.applied: list[Entry] = []  # what the store holds
-        self.stored = 0  # so much of it is durable
+        self.applied: list[Entry] = []  # the contents of the store
+        self.stored = 0  # the number of applied entries that are durable
         self.reads: list[tuple[int, bool]] = []
         self.drains: list[LogEffects] = []
-        self.epoch = 0  # seen in this life
-        self.durable_epoch = 0  # seen when all was durable: it holds over restarts
+        self.epoch = 0  # the highest epoch since the last start
+        self.durable_epoch = 0  # the last epoch seen while all records were durable; a restart must keep it
         self.clock_ms = 0
 
     @property
     def newest_epoch(self) -> int:
-        """Among what was applied."""
+        """Returns the newest epoch among the applied entries."""
         return max((entry.epoch for entry in self.applied), default=0)
 
     @property
     def known(self) -> Configuration | None:
-        """The members as the store has them."""
+        """Returns the members according to the store."""
         changes = [entry for entry in self.applied if entry.data.startswith(MARK)]
         return Configuration(changes[-1].slot, decode_members(changes[-1].data)) if changes else None
 
@@ -70,12 +70,12 @@ class Member:
 
     @property
     def data(self) -> list[bytes]:
-        """What was applied, without nothings."""
+        """Returns the data of the applied entries, without no-ops."""
         return [entry.data for entry in self.applied if entry.data]
 
 
 class LogCluster:
-    """`eager` names the preferred leader (None: nobody). Ticks are explicit; messages wait in `queue`."""
+    """`eager` names the preferred leader, if any. Time passes only by explicit ticks, and messages wait in `queue`."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class LogCluster:
         self.queue: list[Envelope] = []
         self.cut: set[tuple[int, int]] = set()  # directed pairs
         self.watch: Callable[[int, LogEffects], None] | None = None
-        self.truth: dict[int, Entry] = {}  # by slot: what the first to apply it applied
+        self.truth: dict[int, Entry] = {}  # the entry that was first applied at each slot
         self._asked_at: dict[tuple[int, int], int] = {}  # (node, token) -> slots applied anywhere when it was asked
         self.members = {node: Member(node) for node in nodes}
         messages = importlib.import_module(core.__module__.rpartition(".")[0] + ".messages")
@@ -107,12 +107,12 @@ class LogCluster:
         for node in self.founders if started else ():
             self.start(node)
 
-    # -- life and death
+    # -- starting and crashing
     def start(self, node: int) -> None:
         member = self.members[node]
         rng = random.Random(self.rng.getrandbits(64))
         records = [self._records.decode(record) for record in member.journal]
-        member.stored = len(member.applied)  # who starts makes durable what survived
+        member.stored = len(member.applied)  # startup syncs the entries that survived
         eager = node == self.eager
         known = member.known or founded(*self.founders)
         member.core = self.core_class(node, known, records, rng, self.timing, eager, member.point)
@@ -121,8 +121,8 @@ class LogCluster:
         self.pump(node)
 
     def crash(self, node: int, *, noticed: bool = False, survives: int = 0) -> None:
-        """All that is not durable is gone, but for `survives` applied entries in the store; what was sent may still
-        arrive. `noticed`: its connections broke."""
+        """Loses all state that is not durable, except `survives` applied entries in the store. Sent messages may still
+        arrive. With `noticed`, the other nodes see their connections break."""
         member = self.members[node]
         member.core = None
         member.unsynced = []
@@ -137,26 +137,26 @@ class LogCluster:
         self.start(node)
 
     def lose_store(self, node: int) -> None:
-        """The node's store is damaged: it begins again with an empty one, and with its journal."""
+        """Restarts the node with its journal and an empty store."""
         self.crash(node)
         self.members[node].applied, self.members[node].stored = [], 0
         self.start(node)
 
     def invitation(self, leader: int) -> Joined | None:
-        """What a leader that serves tells those who should be members: as of which entry."""
+        """Returns the members that this leader would announce, or None if it does not serve or is not settled."""
         known, core = self.members[leader].known, self[leader]
         is_told = self.serving(leader) and core.configuration == known and core.is_settled
         return Joined(*known) if known is not None and is_told else None
 
     def join(self, node: int, joined: Joined) -> None:
-        """The node, which holds nothing, follows an invitation."""
+        """Starts an empty replica from an invitation."""
         member = self.members[node]
         member.applied, member.stored = [], 0
         member.journal, member.durable_epoch = [msgspec.msgpack.encode(joined)], 0
         self.start(node)
 
     def leave(self, node: int) -> None:
-        """The node's replica is gone with all that it held."""
+        """Deletes the node's replica and all its state."""
         self.crash(node)
         member = self.members[node]
         member.journal, member.applied, member.stored = [], [], 0
@@ -171,7 +171,7 @@ class LogCluster:
 
     # -- the network
     def partition(self, *sides: tuple[int, ...]) -> None:
-        """Only members of one side reach each other; who is in no side is alone."""
+        """Lets only nodes on the same side reach each other. A node on no side is isolated."""
         side_of = {node: index for index, side in enumerate(sides) for node in side}
         self.cut = {
             (a, b) for a in self.nodes for b in self.nodes if a != b and side_of.get(a, -a) != side_of.get(b, -b)
@@ -181,7 +181,7 @@ class LogCluster:
         self.cut = set()
 
     def deliver(self, index: int = 0) -> None:
-        """Take one message out of the queue and hand it over, unless its way is cut or its receiver down."""
+        """Delivers one queued message, or drops it if its link is cut or its receiver is down."""
         envelope = self.queue.pop(index)
         if (envelope.sender, envelope.to) in self.cut or self.members[envelope.to].core is None:
             return
@@ -204,7 +204,7 @@ class LogCluster:
         self.sync(node)
 
     def sync(self, node: int, count: int | None = None) -> None:
-        """Make the oldest `count` drains (None: all) of the node durable."""
+        """Makes the node's oldest `count` drains durable, or all of them."""
         member = self.members[node]
         for _ in range(len(member.unsynced) if count is None else count):
             mark, records, promises = member.unsynced.pop(0)
@@ -215,7 +215,7 @@ class LogCluster:
 
     # -- the store
     def store(self, node: int) -> None:
-        """All that was applied becomes durable."""
+        """Makes all applied entries durable."""
         self.members[node].stored = len(self.members[node].applied)
 
     def compact(self, node: int, slot: int) -> None:
@@ -224,9 +224,9 @@ class LogCluster:
         self.pump(node)
 
     def drop_journal(self, node: int, *, entries: bool = True) -> None:
-        """All records but those that the core names go."""
+        """Replaces the node's journal with its `state_records`."""
         member = self.members[node]
-        assert not member.unsynced, "everything is durable"
+        assert not member.unsynced, "all records must be durable first"
         member.journal = [msgspec.msgpack.encode(record) for record in self[node].state_records(entries)]
 
     def copy(self, node: int) -> Copied:
@@ -234,7 +234,7 @@ class LogCluster:
         return Copied(list(member.applied), member.point, self[node].epoch, member.known)
 
     def install(self, node: int, copied: Copied) -> bool:
-        """Replace the store by the copy, if it is newer, the log goes on from there, and the node does not lead."""
+        """Installs the copy if it is newer, leaves no gap before the log, and the node does not lead."""
         member = self.members[node]
         if member.core is None or member.core.leads or copied.point.slot <= len(member.applied):
             return False
@@ -260,7 +260,7 @@ class LogCluster:
         self.pump(node)
 
     def run(self, ticks: int = 1) -> None:
-        """So many ticks on every living node, with all messages delivered after each."""
+        """Ticks every running node, and delivers all messages after each tick."""
         for _ in range(ticks):
             for node in self.up():
                 self.tick(node)
@@ -268,19 +268,19 @@ class LogCluster:
             self.serve_laggards()
 
     def run_until(self, happened: Callable[[], bool], most: int = 200) -> int:
-        """Ticks until it happened; fails if it does not."""
+        """Runs until the condition holds, and returns the number of ticks. Fails after `most` ticks."""
         for ticks in range(most):
             if happened():
                 return ticks
             self.run()
         raise AssertionError(f"did not happen within {most} ticks")
 
-    # -- asking
+    # -- requests
     def leaders(self) -> list[int]:
         return [node for node in self.up() if self[node].leads]
 
     def serving(self, node: int) -> bool:
-        """Does it lead, with an entry of its own epoch applied?"""
+        """Returns whether the node leads and has applied an entry of its own epoch."""
         core = self.members[node].core
         applied = self.members[node].applied
         return core is not None and core.leads and any(entry.epoch == core.epoch for entry in applied[-200:])
@@ -289,7 +289,7 @@ class LogCluster:
         return all(self.members[node].data == data for node in self.up())
 
     def elect(self, most: int = 200) -> int:
-        """Run until one node serves; the newest, if an old one believes to lead still."""
+        """Runs until a node serves, and returns the serving node with the newest epoch."""
         self.run_until(lambda: any(self.serving(node) for node in self.up()), most)
         return max((self[node].epoch, node) for node in self.up() if self.serving(node))[1]
 
@@ -299,13 +299,13 @@ class LogCluster:
         return slot
 
     def propose_many(self, node: int, entries: list[bytes]) -> None:
-        """All of them between two drains."""
+        """Proposes all entries between the same two drains."""
         for data in entries:
             self[node].propose(data, self[node].epoch)
         self.pump(node)
 
     def confirm(self, node: int, *tokens: int, is_read: bool = True) -> None:
-        """All of them between two drains."""
+        """Requests all tokens between the same two drains."""
         for token in tokens:
             self._asked_at[node, token] = len(self.truth) if is_read else 0
             self[node].confirm(token, is_read)
@@ -313,13 +313,13 @@ class LogCluster:
 
     # -- the driver's part
     def pump(self, node: int) -> None:
-        """Drain the node until it has nothing more, and carry the effects out."""
+        """Drains the node and carries out the effects, until none are left."""
         member = self.members[node]
         for _ in range(10_000):
             if not self[node].needs_drain():
                 break
             effects = self[node].drain()
-            assert not self[node].needs_drain(), "one drain takes all"
+            assert not self[node].needs_drain(), "one drain must return all effects"
             self._carry_out(member, effects)
         else:
             raise AssertionError("the drains never end")
@@ -347,18 +347,18 @@ class LogCluster:
 
     def _post(self, sender: int, messages: list[tuple[int, Any]]) -> None:
         for to, message in messages:
-            assert to != sender, "a message to oneself"
+            assert to != sender, "a node sent a message to itself"
             copy = self._messages.decode(msgspec.msgpack.encode(message))
-            assert copy == message, "the wire changes a message"
+            assert copy == message, "encoding changed a message"
             self.queue.append(Envelope(sender, to, copy))
 
-    # -- what always holds
+    # -- invariants
     def _apply(self, member: Member, entries: list[Entry]) -> None:
         for entry in entries:
             assert entry.slot == len(member.applied) + 1, f"n{member.node} applies {entry.slot} out of order"
             known = self.truth.setdefault(entry.slot, entry)
             assert known == entry, f"slot {entry.slot}: {known} and {entry}"
-            assert entry.epoch >= member.newest_epoch or not entry.data, "an older epoch behind a newer one"
+            assert entry.epoch >= member.newest_epoch or not entry.data, "an older epoch follows a newer one"
             member.applied.append(entry)
 
     def _answer(self, member: Member, reads: list[tuple[int, bool]]) -> None:
@@ -373,8 +373,8 @@ class LogCluster:
         member.epoch = core.epoch
         if not member.unsynced:
             member.durable_epoch = core.epoch
-        assert core.chosen_slot <= core.last_slot, "chosen beyond the log"
-        assert core.chosen_slot >= len(member.applied), "applied what is not chosen"
+        assert core.chosen_slot <= core.last_slot, "the chosen slot is beyond the log"
+        assert core.chosen_slot >= len(member.applied), "an entry was applied before it was chosen"
         if core.leads:
-            assert not core.lacks_store, "who leads has its store"
+            assert not core.lacks_store, "a leader must have its store"
             assert core.leader == member.node, "a leader names itself"

@@ -1,7 +1,7 @@
-"""A random schedule for one group: loss, repetition, reordering, delay, partitions, slow disks, crashes; then peace.
+"""Runs one group through lost, duplicated, reordered and late messages, partitions, slow disks and crashes.
 
-One seed, one history. `LogCluster` checks safety at every drain; the end checks that the group lives again and that
-what was applied anywhere is applied everywhere.
+The seed determines the history. `LogCluster` checks safety at every drain. At the end all faults are healed, and the
+group must make progress and apply the same entries everywhere.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import suppress
 from nodes.core.replicated_log import NotLeader, ReplicatedLog, Timing
 from tests.contract.log_cluster import Copied, Envelope, LogCluster
 
-SMALL = Timing(max_batch_bytes=120, max_inflight_bytes=400)  # pages and windows matter early
+SMALL = Timing(max_batch_bytes=120, max_inflight_bytes=400)  # small limits exercise paging and flow control
 
 
 class RandomSchedule:
@@ -35,9 +35,9 @@ class RandomSchedule:
     def run(self, steps: int) -> None:
         for action in self.rng.choices(list(self.actions), list(self.actions.values()), k=steps):
             action()
-        self.make_peace()
+        self.heal_and_converge()
 
-    def make_peace(self) -> None:
+    def heal_and_converge(self) -> None:
         cluster = self.cluster
         cluster.heal()
         for node in cluster.nodes:
@@ -45,13 +45,13 @@ class RandomSchedule:
                 cluster.start(node)
             cluster.release_disk(node)
         cluster.deliver_all()
-        cluster.run(50)  # who only believes to lead is told so; a transfer to nowhere ends
+        cluster.run(50)  # deposed leaders step down, and failed handovers time out
         leader = cluster.elect(400)
         cluster.propose(leader, b"the end")
         cluster.run_until(lambda: all(member.data[-1:] == [b"the end"] for member in cluster.members.values()), 400)
         assert all(len(member.applied) == len(cluster.truth) for member in cluster.members.values())
 
-    # -- one step each
+    # -- actions
     def deliver(self) -> None:
         queue = self.cluster.queue
         if queue:
@@ -135,13 +135,13 @@ class RandomSchedule:
     def heal(self) -> None:
         self.cluster.heal()
 
-    # -- stores and what is let go of
+    # -- stores and compaction
     def store(self) -> None:
         for node in self.cluster.up():
             self.cluster.store(node)
 
     def compact(self) -> None:
-        """Mostly all replicas but one, which is left behind."""
+        """Compacts the logs, and usually leaves one replica out."""
         spared = self.rng.choice((0, *self.cluster.nodes))
         for node in self.cluster.up():
             stored = self.cluster.members[node].stored
@@ -156,13 +156,13 @@ class RandomSchedule:
                 self.cluster.drop_journal(node, entries=not nothing_held or self.rng.random() < 0.5)
 
     def lose_store(self) -> None:
-        """Always that of the same node: what only one store has cannot come from another."""
+        """Always picks the same node, because data that only one store holds could not be recovered."""
         node = self.cluster.nodes[-1]
         if self.cluster.members[node].core is not None:
             self.cluster.lose_store(node)
 
     def copy(self) -> None:
-        """It may arrive much later, when others lead."""
+        """Copies each leader's store. The copy may arrive much later, under another leader."""
         for node in self.cluster.leaders():
             self.copies.append(self.cluster.copy(node))
 

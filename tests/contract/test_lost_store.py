@@ -1,4 +1,4 @@
-"""A replica that has lost its store, and not its log: what it still does for its group, and how it goes on."""
+"""Tests how a replica that has lost its store, but not its log, serves its group and recovers."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ DATA = [b"v%d" % number for number in range(20)]
 
 
 def without_store(cluster: LogCluster) -> None:
-    """n3's, whose log has let go of what was in it. n1 leads."""
+    """Makes n3 lose its store after it has compacted its log. n1 leads."""
     cluster.propose_many(1, DATA)
     cluster.run(3)
     cluster.store(3)
     cluster.compact(3, 10)
-    cluster.serve_laggards = lambda: None  # type: ignore[method-assign]  # as long as the test says nothing else
+    cluster.serve_laggards = lambda: None  # type: ignore[method-assign]  # each test installs copies itself
     cluster.lose_store(3)
 
 
-def test_a_log_that_has_everything_is_applied_again(cluster: LogCluster) -> None:
+def test_a_complete_log_is_applied_again(cluster: LogCluster) -> None:
     cluster.propose_many(1, DATA)
     cluster.run(3)
     cluster.lose_store(3)
@@ -25,7 +25,7 @@ def test_a_log_that_has_everything_is_applied_again(cluster: LogCluster) -> None
     cluster.run_until(lambda: cluster.everyone_has(DATA))
 
 
-def test_it_keeps_what_is_new_and_counts_for_the_majority(cluster: LogCluster) -> None:
+def test_a_replica_without_a_store_accepts_entries_and_counts_for_the_majority(cluster: LogCluster) -> None:
     without_store(cluster)
     cluster.run(3)
     cluster.crash(2)
@@ -36,21 +36,21 @@ def test_it_keeps_what_is_new_and_counts_for_the_majority(cluster: LogCluster) -
     assert cluster.members[3].applied == []
 
 
-def test_it_votes_but_neither_stands_nor_takes_over(cluster: LogCluster) -> None:
+def test_a_replica_without_a_store_votes_but_never_leads(cluster: LogCluster) -> None:
     without_store(cluster)
     cluster.run(3)
     cluster[1].transfer(3)
     cluster.pump(1)
     cluster.run(60)
-    for _ in range(10):  # whoever is the first to miss the leader stands
+    for _ in range(10):  # the first node to miss the leader stands for election
         leader = cluster.elect()
         cluster.crash(leader, noticed=True)
         assert {leader, cluster.elect()} == {1, 2}
         cluster.start(leader)
-        cluster.run(10)  # it catches up
+        cluster.run(10)  # the old leader catches up
 
 
-def test_with_a_copy_it_goes_on_from_there_with_what_its_log_holds(cluster: LogCluster) -> None:
+def test_a_replica_applies_the_rest_of_its_log_after_installing_a_copy(cluster: LogCluster) -> None:
     without_store(cluster)
     copied = cluster.copy(1)
     cluster.propose(1, b"new")

@@ -1,4 +1,4 @@
-"""Members change one voter at a time, whichever protocol (cases R16 to R21; R17, joint consensus, is left out)."""
+"""Both protocols change members one voter at a time (cases R16 to R21, except R17, joint consensus)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Core = type[ReplicatedLog]
 
 @pytest.fixture
 def cluster(core: Core) -> LogCluster:
-    """n1, n2, n3 are founders and n1 serves; n4 and n5 hold nothing."""
+    """Returns the founders n1, n2 and n3, of which n1 serves, and the empty spares n4 and n5."""
     cluster = LogCluster(core, spares=(4, 5))
     assert cluster.elect() == 1
     cluster.run(3)
@@ -22,7 +22,7 @@ def cluster(core: Core) -> LogCluster:
 
 
 def change(cluster: LogCluster, leader: int, members: Members) -> int:
-    """The slot."""
+    """Proposes new members and returns their slot."""
     slot = cluster[leader].change(members, cluster[leader].epoch)
     cluster.pump(leader)
     return slot
@@ -33,7 +33,7 @@ def members(cluster: LogCluster, node: int) -> Members:
 
 
 def join(cluster: LogCluster, node: int) -> None:
-    """n1 makes it a learner and invites it, and it catches up."""
+    """Lets n1 add the node as a learner, and waits until it has caught up."""
     change(cluster, 1, with_learner(members(cluster, 1), node))
     cluster.run_until(lambda: cluster.invitation(1) is not None)
     invitation = cluster.invitation(1)
@@ -43,15 +43,15 @@ def join(cluster: LogCluster, node: int) -> None:
 
 
 def replace(cluster: LogCluster, going: int, node: int) -> None:
-    """n1 has `node`, which learns already, vote in the place of `going`, which goes."""
+    """Lets n1 promote the learner `node`, and then remove `going`."""
     change(cluster, 1, promoted(members(cluster, 1), node, going))
     cluster.run_until(lambda: cluster[1].is_settled)
     change(cluster, 1, without(members(cluster, 1), going))
     cluster.run_until(lambda: cluster[1].is_settled)
 
 
-def test_a_learner_catches_up_and_is_no_part_of_a_majority(cluster: LogCluster) -> None:
-    """R21: while it learns, a voter may fail, and it alone makes no majority with the leader."""
+def test_a_learner_catches_up_and_does_not_count_for_a_majority(cluster: LogCluster) -> None:
+    """R21: the group still survives the loss of a voter, but the leader and a learner are not a majority."""
     cluster.propose_many(1, [b"%d" % number for number in range(30)])
     join(cluster, 4)
     cluster.crash(3)
@@ -100,8 +100,8 @@ def test_a_dead_member_is_replaced_while_writes_go_on(cluster: LogCluster) -> No
     cluster.run_until(lambda: cluster.members[4].data[-1:] == [b"with n4"])
 
 
-def test_nothing_changes_before_an_own_entry_is_chosen(cluster: LogCluster) -> None:
-    """R16: the erratum of the single-server change."""
+def test_members_do_not_change_before_the_leaders_first_entry_is_chosen(cluster: LogCluster) -> None:
+    """R16 is the erratum of the single-server change."""
     cluster.crash(1)
     while not cluster.leaders():
         if cluster.queue:
@@ -117,7 +117,7 @@ def test_nothing_changes_before_an_own_entry_is_chosen(cluster: LogCluster) -> N
     change(cluster, leader, without(members(cluster, leader), 1))
 
 
-def test_one_change_after_the_other(cluster: LogCluster) -> None:
+def test_a_change_is_refused_until_the_previous_one_is_chosen(cluster: LogCluster) -> None:
     cluster.partition((1,), (2, 3))
     change(cluster, 1, with_learner(members(cluster, 1), 4))
     with pytest.raises(ChangeRefused):
@@ -136,7 +136,7 @@ def test_one_change_after_the_other(cluster: LogCluster) -> None:
     ],
     ids=["two more", "two others", "without the leader", "nobody", "twice", "forgotten"],
 )
-def test_what_is_no_safe_step_is_refused(cluster: LogCluster, wanted: Members) -> None:
+def test_an_unsafe_change_is_refused(cluster: LogCluster, wanted: Members) -> None:
     """R19: a leader does not remove itself, it hands over first."""
     before = cluster[1].last_slot
     with pytest.raises(ChangeRefused):
@@ -144,20 +144,20 @@ def test_what_is_no_safe_step_is_refused(cluster: LogCluster, wanted: Members) -
     assert cluster[1].last_slot == before
 
 
-def test_who_was_removed_does_not_come_back(cluster: LogCluster) -> None:
+def test_a_removed_node_cannot_rejoin(cluster: LogCluster) -> None:
     change(cluster, 1, without(members(cluster, 1), 3))
     cluster.run_until(lambda: cluster[1].is_settled)
     with pytest.raises(ChangeRefused):
         cluster[1].change(with_learner(members(cluster, 1), 3), cluster[1].epoch)
 
 
-def test_who_does_not_lead_changes_nothing(cluster: LogCluster) -> None:
+def test_a_follower_cannot_change_the_members(cluster: LogCluster) -> None:
     with pytest.raises(NotLeader):
         cluster[2].change(with_learner(members(cluster, 2), 4), cluster[2].epoch)
 
 
-def test_a_change_that_is_lost_was_none(cluster: LogCluster) -> None:
-    """R18: what a leader that was cut off appended counts no more when it is overwritten."""
+def test_an_overwritten_change_has_no_effect(cluster: LogCluster) -> None:
+    """R18: a partitioned leader appends a change, and the next leader overwrites it."""
     before = members(cluster, 1)
     cluster.partition((1,), (2, 3))
     change(cluster, 1, without(before, 3))
@@ -169,8 +169,8 @@ def test_a_change_that_is_lost_was_none(cluster: LogCluster) -> None:
     assert [members(cluster, node) for node in (1, 2, 3)] == [before] * 3
 
 
-def test_a_store_takes_lost_members_away_with_the_log(core: Core) -> None:
-    """R18: a node that was cut off with a change of its own gets a store: what it appended was never chosen."""
+def test_installing_a_store_discards_an_unchosen_change(core: Core) -> None:
+    """R18: a partitioned leader appends a change, and later catches up through a copy of the store."""
     cluster = LogCluster(core)
     assert cluster.elect() == 1
     cluster.run(3)
@@ -188,7 +188,7 @@ def test_a_store_takes_lost_members_away_with_the_log(core: Core) -> None:
     assert members(cluster, 1) == members(cluster, leader)
 
 
-def test_who_stands_and_is_removed_by_a_store_stands_no_more(core: Core) -> None:
+def test_a_candidate_stops_counting_itself_when_a_store_removes_it(core: Core) -> None:
     cluster = LogCluster(core, nodes=(1, 2, 3, 4), eager=2)
     assert cluster.elect() == 2
     cluster.run(3)
@@ -197,15 +197,15 @@ def test_who_stands_and_is_removed_by_a_store_stands_no_more(core: Core) -> None
     cluster.run_until(lambda: cluster[2].is_settled)
     cluster.run(3)
     copied = cluster.copy(2)
-    for _ in range(40):  # it asks whether it could win
+    for _ in range(40):  # n1 starts a pre-vote
         cluster.tick(1)
     assert cluster.install(1, copied)
     cluster.queue.clear()
     cluster.crash(2)
     cluster.partition((1, 3, 4), (2,))
     cluster.run(100)
-    assert not cluster[1].leads or core is PaxosReplica, "it is no voter"
-    if cluster[1].leads:  # until others can do without, but its own copy counts for nothing
+    assert not cluster[1].leads or core is PaxosReplica, "n1 is not a voter"
+    if cluster[1].leads:  # it may lead until the change is settled, but its own copy does not count
         cluster.partition((1, 3), (4,))
         cluster.propose(1, b"by n3 alone")
         cluster.deliver_all()
@@ -213,7 +213,7 @@ def test_who_stands_and_is_removed_by_a_store_stands_no_more(core: Core) -> None
 
 
 def test_a_leader_leaves_when_it_has_handed_over(cluster: LogCluster) -> None:
-    """R19."""
+    """Covers case R19."""
     cluster[1].transfer(2)
     cluster.pump(1)
     cluster.run_until(lambda: cluster.serving(2))
@@ -224,8 +224,8 @@ def test_a_leader_leaves_when_it_has_handed_over(cluster: LogCluster) -> None:
     cluster.run_until(lambda: cluster.members[3].data[-1:] == [b"without n1"])
 
 
-def test_who_was_removed_goes_when_others_can_do_without(cluster: LogCluster) -> None:
-    """Of two voters one is removed, and goes: the other one restarts from what is durable, and goes on alone."""
+def test_a_removed_node_is_not_needed_once_the_change_is_settled(cluster: LogCluster) -> None:
+    """One of two voters is removed and leaves. The other restarts from its durable state and continues alone."""
     change(cluster, 1, without(members(cluster, 1), 3))
     cluster.run_until(lambda: cluster[1].is_settled)
     cluster.leave(3)
@@ -243,8 +243,8 @@ def test_who_was_removed_goes_when_others_can_do_without(cluster: LogCluster) ->
     cluster.run_until(lambda: bool(cluster.leaders()), 400)
 
 
-def test_who_was_removed_and_does_not_know_disturbs_nobody(cluster: LogCluster) -> None:
-    """R20."""
+def test_a_node_unaware_of_its_removal_does_not_disturb_the_group(cluster: LogCluster) -> None:
+    """Covers case R20."""
     cluster.partition((1, 2), (3,))
     change(cluster, 1, without(members(cluster, 1), 3))
     cluster.run_until(lambda: cluster[1].is_settled)
@@ -256,8 +256,8 @@ def test_who_was_removed_and_does_not_know_disturbs_nobody(cluster: LogCluster) 
     assert cluster[1].epoch == epoch
 
 
-def test_who_knows_only_members_of_long_ago_cannot_win(cluster: LogCluster) -> None:
-    """Three changes have passed n3 by; what n1, n4 and n5 have chosen since is not lost by its standing."""
+def test_a_candidate_with_outdated_members_cannot_win(cluster: LogCluster) -> None:
+    """n3 has missed three changes. Its candidacy must not lose the entries that n1, n4 and n5 have chosen since."""
     cluster.crash(3)
     join(cluster, 4)
     replace(cluster, 2, 4)
@@ -278,8 +278,8 @@ def test_who_knows_only_members_of_long_ago_cannot_win(cluster: LogCluster) -> N
     assert b"chosen" in cluster.members[leader].data
 
 
-def test_who_finds_newer_members_when_it_stands_needs_a_majority_of_them(cluster: LogCluster) -> None:
-    """n3 knows the founders, and of n2 it hears that n4 votes too; what n1 and n4 chose in n2's stead is not lost."""
+def test_a_candidate_that_finds_newer_members_needs_a_majority_of_them(cluster: LogCluster) -> None:
+    """n3 knows only the founders, and learns from n2 that n4 votes too. The entries that n1 and n4 chose survive."""
     cluster.partition((1, 2, 4), (3,))
     join(cluster, 4)
     replace(cluster, 2, 4)
@@ -288,7 +288,7 @@ def test_who_finds_newer_members_when_it_stands_needs_a_majority_of_them(cluster
     cluster.propose(1, b"chosen")
     cluster.run_until(lambda: cluster.members[4].data[-1:] == [b"chosen"])
     for _ in range(30):
-        if cluster[3].epoch <= cluster[1].epoch:  # else it stands, and n2 has answered
+        if cluster[3].epoch <= cluster[1].epoch:  # otherwise n3 is a candidate, and n2 has answered
             cluster.run(1)
     cluster.heal()
     cluster.run_until(lambda: cluster.members[3].data[-1:] == [b"chosen"])

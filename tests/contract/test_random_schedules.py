@@ -1,4 +1,4 @@
-"""Safety under random schedules, and life after them. `SCHEDULES=n` runs more; a failing seed is in the test's name."""
+"""Tests safety during random schedules, and liveness after them. `SCHEDULES=n` runs more. Test ids show the seed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.contract.changing_members import ChangingMembers
 from tests.contract.random_schedule import RandomSchedule
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "60"))
-# Who recovered its own removal, let go of its log and fell: the others needed its store (seed 4479). Who was removed
-# held a change of members that was never chosen, and did not believe that it is none (501828).
+# These seeds found bugs. In 4479, a node recovered its own removal, compacted its log and crashed, while the others
+# needed its store. In 501828, a removed node held an unchosen change, and so ignored its removal.
 FOUND = (4_479, 501_828)
 
 

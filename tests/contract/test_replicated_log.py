@@ -1,4 +1,4 @@
-"""What `ReplicatedLog` promises, whichever protocol stands behind it. The cast is n1, n2, n3; n1 is preferred."""
+"""Tests the guarantees of `ReplicatedLog` with both protocols, on n1, n2 and n3. n1 is the preferred leader."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_entries_come_in_the_order_they_were_proposed_on_every_replica(cluster: 
     assert len({len(member.applied) for member in cluster.members.values()}) == 1
 
 
-def test_propose_tells_the_slot_of_the_entry(cluster: LogCluster) -> None:
+def test_propose_returns_the_slot_of_the_entry(cluster: LogCluster) -> None:
     slot = cluster.propose(1, b"v")
     cluster.deliver_all()
     assert cluster.members[1].applied[slot - 1].data == b"v"
@@ -38,7 +38,7 @@ def test_a_group_of_one_works_alone(core: Core) -> None:
     assert cluster.members[1].data == [b"v"]
 
 
-def test_a_group_of_five_survives_two(core: Core) -> None:
+def test_a_group_of_five_survives_two_crashes(core: Core) -> None:
     cluster = LogCluster(core, nodes=(1, 2, 3, 4, 5))
     cluster.elect()
     cluster.crash(1)
@@ -49,7 +49,7 @@ def test_a_group_of_five_survives_two(core: Core) -> None:
 
 # -- epochs
 def test_propose_is_refused_in_another_epoch(cluster: LogCluster) -> None:
-    """Case P23."""
+    """Covers case P23."""
     for epoch in (0, cluster[1].epoch - 1, cluster[1].epoch + 1):
         with pytest.raises(NotLeader):
             cluster[1].propose(b"v", epoch)
@@ -73,11 +73,11 @@ def test_a_leaders_own_first_entry_comes_before_it_serves(cluster: LogCluster) -
     assert cluster.members[leader].data == [b"old", b"new"]
 
 
-def test_nothing_of_an_older_epoch_is_applied_behind_a_newer_one(core: Core) -> None:
+def test_no_entry_of_an_older_epoch_takes_effect_after_a_newer_one(core: Core) -> None:
     for seed in range(12):
         cluster = LogCluster(core, seed=seed)
         leader = cluster.elect()
-        for turn in range(4):  # each leader leaves entries that only itself, or one other, holds
+        for turn in range(4):  # each leader leaves entries that at most one other node holds
             cluster.propose_many(leader, [b"%d.%d" % (turn, number) for number in range(3)])
             for _ in range(cluster.rng.randrange(3)):
                 if cluster.queue:
@@ -88,7 +88,7 @@ def test_nothing_of_an_older_epoch_is_applied_behind_a_newer_one(core: Core) -> 
         assert len({len(member.applied) for member in cluster.members.values()}) == 1
 
 
-def test_the_epoch_does_not_fall_over_a_restart(cluster: LogCluster) -> None:
+def test_a_restart_does_not_lower_the_epoch(cluster: LogCluster) -> None:
     before = {node: cluster[node].epoch for node in cluster.nodes}
     for node in cluster.nodes:
         cluster.restart(node)
@@ -105,7 +105,7 @@ def test_all_tokens_between_two_drains_share_one_round(cluster: LogCluster) -> N
     assert sorted(cluster.members[1].reads) == [(7, True), (8, True)]
 
 
-def test_one_other_answer_of_three_confirms(cluster: LogCluster) -> None:
+def test_one_followers_answer_confirms_a_read_in_a_group_of_three(cluster: LogCluster) -> None:
     cluster.partition((1, 2), (3,))
     cluster.confirm(1, 7)
     assert cluster.members[1].reads == []
@@ -120,7 +120,7 @@ def test_a_heartbeat_that_no_read_waits_for_is_answered_when_the_follower_beats(
         cluster.tick(1)
     assert {envelope.to for envelope in cluster.queue} == {2, 3}
     cluster.deliver_all()
-    cluster.confirm(1, 7)  # at once: nothing was held back for it
+    cluster.confirm(1, 7)  # this round is answered at once
     cluster.deliver_all()
     assert cluster.members[1].reads == [(7, True)]
     for _ in range(beat):
@@ -128,7 +128,7 @@ def test_a_heartbeat_that_no_read_waits_for_is_answered_when_the_follower_beats(
     cluster.deliver_all()
     sent = len(cluster.members[2].drains)
     for _ in range(beat):
-        assert len(cluster.members[2].drains) == sent, "it was answered before, or twice"
+        assert len(cluster.members[2].drains) == sent, "the heartbeat was answered too early, or twice"
         cluster.tick(2)
         sent += len(cluster.queue)
     assert [(envelope.sender, envelope.to) for envelope in cluster.queue] == [(2, 1)]
@@ -149,13 +149,13 @@ def test_a_follower_confirms_nothing(cluster: LogCluster) -> None:
     assert cluster.members[2].reads == [(7, False)]
 
 
-def test_a_read_waits_for_what_others_have_applied_and_the_leaders_own_disk_has_not(cluster: LogCluster) -> None:
+def test_a_read_waits_for_the_leaders_slow_disk_if_others_have_applied_more(cluster: LogCluster) -> None:
     cluster.hold_disk(1)
     slot = cluster.propose(1, b"v")
     cluster.run(2 * cluster.timing.heartbeat)
     assert cluster.members[2].applied[slot - 1].data == b"v"
     cluster.confirm(1, 7)
-    cluster.confirm(1, 8, is_read=False)  # who reads nothing of the log, as the oracle, does not wait for that
+    cluster.confirm(1, 8, is_read=False)  # a caller that reads no state, such as the oracle, does not wait
     cluster.deliver_all()
     assert cluster.members[1].reads == [(8, True)]
     cluster.release_disk(1)
@@ -163,8 +163,8 @@ def test_a_read_waits_for_what_others_have_applied_and_the_leaders_own_disk_has_
     assert cluster.members[1].data == [b"v"]
 
 
-def test_answers_to_a_round_begun_before_do_not_confirm(cluster: LogCluster) -> None:
-    """Cases P22 and O04: there are no leases, so a pause of any length is as harmless."""
+def test_answers_to_an_earlier_round_do_not_confirm_a_read(cluster: LogCluster) -> None:
+    """P22 and O04: there are no leases, so a pause of any length is harmless."""
     cluster.confirm(1, 7)
     while any(envelope.to != 1 for envelope in cluster.queue):
         cluster.deliver()
@@ -179,8 +179,8 @@ def test_answers_to_a_round_begun_before_do_not_confirm(cluster: LogCluster) -> 
     assert cluster.members[1].reads == [(7, True)]
 
 
-def test_a_deposed_leader_never_confirms_what_was_asked_after_a_newer_leaders_entry(cluster: LogCluster) -> None:
-    """Cases P21 and R24."""
+def test_a_deposed_leader_never_confirms_a_read_after_a_newer_leaders_entry(cluster: LogCluster) -> None:
+    """Covers cases P21 and R24."""
     cluster.partition((1,), (2, 3))
     for peer in (2, 3):
         cluster[peer].on_peer_lost(1)
@@ -194,7 +194,7 @@ def test_a_deposed_leader_never_confirms_what_was_asked_after_a_newer_leaders_en
     assert cluster.members[1].reads == [(7, False)]
 
 
-def test_a_leader_cut_off_gives_its_tokens_back(cluster: LogCluster) -> None:
+def test_a_partitioned_leader_fails_its_waiting_reads(cluster: LogCluster) -> None:
     cluster.partition((1,), (2, 3))
     cluster.confirm(1, 7)
     cluster.run_until(lambda: cluster.members[1].reads == [(7, False)])
@@ -202,7 +202,7 @@ def test_a_leader_cut_off_gives_its_tokens_back(cluster: LogCluster) -> None:
 
 
 # -- durability
-def test_no_acknowledgement_leaves_before_its_records_are_durable(cluster: LogCluster) -> None:
+def test_no_acknowledgement_is_sent_before_its_records_are_durable(cluster: LogCluster) -> None:
     for node in (2, 3):
         cluster.hold_disk(node)
     slot = cluster.propose(1, b"v")
@@ -213,7 +213,7 @@ def test_no_acknowledgement_leaves_before_its_records_are_durable(cluster: LogCl
     assert cluster[1].chosen_slot == slot
 
 
-def test_a_repeated_message_does_not_draw_the_acknowledgement_out_early(cluster: LogCluster) -> None:
+def test_a_duplicate_message_does_not_cause_an_early_acknowledgement(cluster: LogCluster) -> None:
     for node in (2, 3):
         cluster.hold_disk(node)
     slot = cluster.propose(1, b"v")
@@ -227,7 +227,7 @@ def test_a_repeated_message_does_not_draw_the_acknowledgement_out_early(cluster:
     assert all(cluster[node].last_slot < slot for node in (2, 3))
 
 
-def test_the_own_acceptance_counts_only_when_durable(cluster: LogCluster) -> None:
+def test_the_leaders_own_acceptance_counts_only_when_durable(cluster: LogCluster) -> None:
     cluster.hold_disk(1)
     cluster.partition((1, 2), (3,))
     slot = cluster.propose(1, b"v")
@@ -246,7 +246,7 @@ def test_entries_are_applied_only_when_durable_here(cluster: LogCluster) -> None
     assert cluster.members[1].data == [b"v"]
 
 
-def test_nobody_is_elected_while_the_disks_stand_still(core: Core) -> None:
+def test_no_leader_is_elected_while_the_disks_are_stalled(core: Core) -> None:
     cluster = LogCluster(core)
     for node in cluster.nodes:
         cluster.hold_disk(node)
@@ -257,7 +257,7 @@ def test_nobody_is_elected_while_the_disks_stand_still(core: Core) -> None:
     cluster.elect()
 
 
-def test_marks_rise_and_stand_for_records_only(cluster: LogCluster) -> None:
+def test_marks_rise_with_each_drain_that_has_records(cluster: LogCluster) -> None:
     for number in range(5):
         cluster.propose(1, b"v%d" % number)
         cluster.run(1)

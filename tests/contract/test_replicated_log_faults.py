@@ -1,4 +1,4 @@
-"""How a `ReplicatedLog` fares with crashes, partitions and elections, and what it shows of itself."""
+"""Tests `ReplicatedLog` under crashes, partitions and elections, and the state that it reports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Core = type[ReplicatedLog]
 
 
 # -- restart, lag, faults
-def test_a_restart_from_the_records_applies_the_same_again(cluster: LogCluster) -> None:
+def test_a_restart_applies_the_same_entries_again(cluster: LogCluster) -> None:
     data = [b"v%d" % number for number in range(20)]
     cluster.propose_many(1, data)
     cluster.run(3)
@@ -22,7 +22,7 @@ def test_a_restart_from_the_records_applies_the_same_again(cluster: LogCluster) 
     cluster.run_until(lambda: cluster.everyone_has(data))
 
 
-def test_a_crash_forgets_what_was_not_durable_and_nothing_else(cluster: LogCluster) -> None:
+def test_a_crash_loses_only_entries_that_were_not_durable(cluster: LogCluster) -> None:
     cluster.propose(1, b"kept")
     cluster.run(3)
     cluster.hold_disk(1)
@@ -85,7 +85,7 @@ def test_the_leader_changes_under_load_and_nothing_acknowledged_is_lost(core: Co
     assert cluster.everyone_has(cluster.members[leader].data)
 
 
-def test_no_progress_without_a_majority_and_progress_after_it_is_back(cluster: LogCluster) -> None:
+def test_progress_stops_without_a_majority_and_resumes_with_it(cluster: LogCluster) -> None:
     cluster.partition((1,), (2,), (3,))
     cluster.propose(1, b"alone")
     cluster.run(100)
@@ -96,7 +96,7 @@ def test_no_progress_without_a_majority_and_progress_after_it_is_back(cluster: L
     cluster.run_until(lambda: all(b"together" in member.data for member in cluster.members.values()))
 
 
-def test_who_was_cut_off_does_not_depose_the_leader_when_it_comes_back(cluster: LogCluster) -> None:
+def test_a_partitioned_node_does_not_depose_the_leader_when_it_returns(cluster: LogCluster) -> None:
     epoch = cluster[1].epoch
     cluster.partition((1, 2), (3,))
     cluster.run(200)
@@ -157,7 +157,7 @@ def test_transfer_hands_the_leadership_over(cluster: LogCluster, to: int) -> Non
     assert cluster[to].handed_over
 
 
-def test_a_leader_that_was_elected_was_not_handed_over_to(cluster: LogCluster) -> None:
+def test_an_election_does_not_count_as_a_handover(cluster: LogCluster) -> None:
     assert not cluster[1].handed_over
     cluster[1].transfer(2)
     cluster.pump(1)
@@ -168,7 +168,7 @@ def test_a_leader_that_was_elected_was_not_handed_over_to(cluster: LogCluster) -
     assert not cluster[leader].handed_over
 
 
-def test_who_leads_on_because_nobody_took_over_was_not_handed_the_leadership(cluster: LogCluster) -> None:
+def test_resuming_after_a_failed_handover_does_not_count_as_a_handover(cluster: LogCluster) -> None:
     cluster[1].transfer(2)
     cluster.pump(1)
     cluster.run_until(lambda: cluster.serving(2), 4)
@@ -177,7 +177,7 @@ def test_who_leads_on_because_nobody_took_over_was_not_handed_the_leadership(clu
     cluster.pump(2)
     cluster.run(2 * Timing().election_max)
     assert cluster.leaders() == [2]
-    assert cluster[2].handed_over == isinstance(cluster[2], PaxosReplica), "in Paxos it led on in its old ballot"
+    assert cluster[2].handed_over == isinstance(cluster[2], PaxosReplica), "a Paxos leader keeps its old ballot"
 
 
 def test_a_peer_is_near_while_it_is_heard_and_holds_nearly_everything(cluster: LogCluster) -> None:
@@ -198,8 +198,8 @@ def test_a_peer_is_near_while_it_is_heard_and_holds_nearly_everything(cluster: L
     assert not cluster[1].is_near(2)
 
 
-def test_who_refused_a_proposal_for_an_heir_that_is_gone_does_not_go_on_in_its_epoch(cluster: LogCluster) -> None:
-    """Its state machine counts on what it proposes: that nothing came of it is told by the end of the leadership."""
+def test_a_failed_handover_that_refused_a_proposal_ends_the_epoch(cluster: LogCluster) -> None:
+    """The state machine learns that a proposal is lost only from the end of the leadership."""
     epoch = cluster[1].epoch
     cluster.crash(2)
     cluster[1].transfer(2)
@@ -214,7 +214,7 @@ def test_who_refused_a_proposal_for_an_heir_that_is_gone_does_not_go_on_in_its_e
         assert b"meanwhile" in cluster.members[1].data
 
 
-def test_transfer_to_nobody_in_particular_finds_somebody_who_is_not_behind(cluster: LogCluster) -> None:
+def test_transfer_without_a_target_picks_an_up_to_date_peer(cluster: LogCluster) -> None:
     cluster.partition((1, 3))
     cluster.propose(1, b"v")
     cluster.run(3)
@@ -241,15 +241,15 @@ def test_a_broken_connection_speeds_the_election_up(core: Core) -> None:
         assert ticks <= 2 * Timing().election_min
 
 
-def test_a_broken_connection_between_followers_means_nothing(cluster: LogCluster) -> None:
+def test_a_broken_connection_to_a_follower_causes_no_election(cluster: LogCluster) -> None:
     cluster[2].on_peer_lost(3)
     cluster[1].on_peer_lost(3)
     cluster.run(50)
     assert cluster.leaders() == [1]
 
 
-# -- what is sent and seen
-def test_one_batch_for_each_peer_and_drain(cluster: LogCluster) -> None:
+# -- messages and reported state
+def test_a_drain_sends_one_batch_to_each_peer(cluster: LogCluster) -> None:
     seen: list[LogEffects] = []
     cluster.watch = lambda node, effects: seen.append(effects) if node == 1 else None
     cluster.propose_many(1, [b"v%d" % number for number in range(50)])
@@ -259,14 +259,14 @@ def test_one_batch_for_each_peer_and_drain(cluster: LogCluster) -> None:
     assert seen[0].mark
 
 
-def test_many_batches_may_be_on_their_way(cluster: LogCluster) -> None:
+def test_batches_are_pipelined(cluster: LogCluster) -> None:
     cluster.queue.clear()
     for number in range(10):
         cluster.propose(1, b"v%d" % number)
     assert len(cluster.queue) == 20
 
 
-def test_a_drained_core_has_nothing_more_to_say(cluster: LogCluster) -> None:
+def test_a_drained_log_has_no_more_effects(cluster: LogCluster) -> None:
     for node in cluster.nodes:
         assert not cluster[node].needs_drain()
         assert cluster[node].drain() == LogEffects()
@@ -298,7 +298,7 @@ def test_the_same_rng_gives_the_same_history(core: Core) -> None:
     assert histories[0] == histories[1]
 
 
-def test_the_answers_of_who_is_no_member_count_for_nothing(cluster: LogCluster) -> None:
+def test_answers_from_non_members_do_not_count(cluster: LogCluster) -> None:
     cluster.partition((1, 2), (3,))
     cluster.propose(1, b"v")
     while cluster.queue[0].to != 1:

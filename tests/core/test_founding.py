@@ -1,4 +1,4 @@
-"""How a cluster begins: nothing opens before all founders hold it, whatever is lost, repeated or restarted."""
+"""A cluster opens only when all founders have the founding, despite lost or duplicated messages and restarts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def draw(incarnations: dict[int, bytes]) -> Founding:
 
 
 class Disk:
-    """What is durable on one node: survives a restart."""
+    """Holds a node's durable records, which survive a restart."""
 
     def __init__(self, incarnation: bytes) -> None:
         self.records: list[Any] = [Incarnation(incarnation)]
@@ -48,7 +48,7 @@ class Disk:
 
 
 class Cluster:
-    """Founders over a network and disks that do nothing until they are told to."""
+    """Connects the founders through a network and disks that the test controls."""
 
     def __init__(self) -> None:
         self.disks = {node: Disk(b"i%d" % node) for node in NODES}
@@ -63,7 +63,7 @@ class Cluster:
             self.restart(node)
 
     def restart(self, node: int) -> None:
-        """Everything that was not durable is lost; messages on their way are not."""
+        """Loses the node's unsaved records, but not its messages in transit."""
         disk = self.disks[node]
         self.unsaved = [save for save in self.unsaved if save[0] != node]
         self.founders[node] = Founder(
@@ -111,11 +111,11 @@ class Cluster:
     def check(self) -> None:
         foundings = [disk.founding for node, disk in self.disks.items() if node not in self.replaced]
         if any(disk.is_open for disk in self.disks.values()) or any(self.opened.values()):
-            assert None not in foundings, "opened before all founders hold it durably"
+            assert None not in foundings, "the cluster opened before the founding was durable everywhere"
         assert all(founding == foundings[0] for founding in foundings if founding and foundings[0])
         for sender, _, message in self.network:
             if isinstance(message, FoundAck):
-                assert self.disks[sender].founding is not None, "acknowledged before it was durable"
+                assert self.disks[sender].founding is not None, "the founding was acknowledged too early"
 
     @property
     def is_done(self) -> bool:
@@ -131,7 +131,7 @@ def founded() -> Cluster:
     return cluster
 
 
-def test_all_founders_open_with_one_founding_and_are_told_once() -> None:
+def test_all_founders_open_once_with_the_same_founding() -> None:
     cluster = founded()
     founding = draw({1: b"i1", 2: b"i2", 3: b"i3"})
     assert cluster.opened == {node: [founding] for node in NODES}
@@ -148,7 +148,7 @@ def test_nothing_opens_while_one_founder_does_not_answer() -> None:
 
 
 @pytest.mark.parametrize("stuck", NODES)
-def test_nothing_opens_while_one_disk_does_not_come_back(stuck: int) -> None:
+def test_nothing_opens_while_one_disk_is_stalled(stuck: int) -> None:
     cluster = Cluster()
     for _ in range(5):
         cluster.tick()
@@ -162,7 +162,7 @@ def test_nothing_opens_while_one_disk_does_not_come_back(stuck: int) -> None:
 
 
 @pytest.mark.parametrize("lost", range(30))
-def test_any_one_lost_message_is_made_good(lost: int) -> None:
+def test_the_founding_survives_any_single_lost_message(lost: int) -> None:
     cluster, count = Cluster(), 0
     for _ in range(6):
         cluster.tick()
@@ -218,13 +218,13 @@ def test_loss_repeats_reordering_and_restarts_never_open_too_early(seed: int) ->
     assert cluster.refused == []
 
 
-def test_an_open_node_answers_who_asks() -> None:
+def test_an_open_node_answers_here_with_open() -> None:
     cluster = founded()
     cluster.founders[3].receive(2, Here(b"i2", cluster.disks[2].founding))
     assert cluster.network == [(3, 2, Open(cluster.disks[3].founding))]  # type: ignore[arg-type]
 
 
-def test_an_open_node_is_silent_by_itself() -> None:
+def test_an_open_node_sends_nothing_unasked() -> None:
     cluster = founded()
     cluster.tick()
     assert (cluster.network, cluster.unsaved) == ([], [])
@@ -251,7 +251,7 @@ def test_a_stranger_takes_no_founding_that_names_another_incarnation() -> None:
     assert (cluster.unsaved, cluster.founders[2].founding) == ([], None)
 
 
-def test_a_lowest_node_that_lost_its_disk_founds_nothing_anew() -> None:
+def test_the_lowest_node_does_not_found_a_new_cluster_after_losing_its_disk() -> None:
     cluster = founded()
     cluster.replace_disk(1)
     for _ in range(5):
@@ -261,7 +261,7 @@ def test_a_lowest_node_that_lost_its_disk_founds_nothing_anew() -> None:
     assert {node for node, _ in cluster.refused} == {1}
 
 
-def test_the_words_of_a_stranger_reach_the_node() -> None:
+def test_a_rejected_node_learns_the_reason() -> None:
     cluster = Cluster()
     cluster.founders[2].receive(1, Stranger("was n2; replace it"))
     assert cluster.refused == [(2, "was n2; replace it")]
@@ -294,7 +294,7 @@ def test_a_newcomer_waits_until_it_is_let_in_and_a_stranger_under_its_number_is_
     assert "n4 was removed from this cluster" in sent.pop()[1].words
 
 
-def test_a_newcomer_is_let_in_by_a_member_that_is_no_founder() -> None:
+def test_a_newcomer_can_be_admitted_by_a_member_that_is_not_a_founder() -> None:
     sent: list[int] = []
     opened: list[Founding] = []
     newcomer = Founder(
@@ -304,9 +304,9 @@ def test_a_newcomer_is_let_in_by_a_member_that_is_no_founder() -> None:
     newcomer.ask()
     assert sent == [1, 2, 3, 4]
     roster = Roster((N4, NodeFacts(5, b"i5", "n5", 7105)), {}, NODES)
-    newcomer.receive(6, Open(FOUNDING, roster))  # nobody it was told of
+    newcomer.receive(6, Open(FOUNDING, roster))  # n6 is not one of its contacts
     assert opened == []
-    newcomer.receive(4, Open(FOUNDING, Roster((N4,))))  # not let in yet
+    newcomer.receive(4, Open(FOUNDING, Roster((N4,))))  # this roster does not list n5 yet
     assert opened == []
     newcomer.receive(4, Open(FOUNDING, roster))
     assert opened == [FOUNDING]

@@ -1,4 +1,4 @@
-"""The lock table of a shard leader: modes, waiting in order of age, wounds, and a random model (C15)."""
+"""Tests lock modes, waiting in order of age and wounds, and compares random histories with a model (case C15)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from nodes.core.locks import CONFLICT, IS, IX, JOIN, MODES, NAMES, SIX, LockTable, Node, S, X
 
-# Gray's compatibility matrix, rows and columns in the order IS IX S SIX X.
+# This is Gray's compatibility matrix, with rows and columns in the order IS IX S SIX X.
 COMPATIBLE = ("yyyyn", "yynnn", "ynynn", "ynnnn", "nnnnn")
 TABLE: Node = (2, b"")
 ROW: Node = (2, b"a")
@@ -17,7 +17,7 @@ OTHER: Node = (2, b"b")
 
 
 def ask(locks: LockTable, txn: bytes, *need: tuple[Node, int]) -> bool:
-    """The name is the age too: `a` is older than `b`."""
+    """Uses the name as the age, so `a` is older than `b`."""
     return locks.request(txn, txn, list(need))
 
 
@@ -59,7 +59,7 @@ def test_intention_to_write_and_a_read_of_the_whole_table_join_to_six() -> None:
 # -- all or nothing
 
 
-def test_a_request_gets_all_its_nodes_or_waits_with_what_it_held_before() -> None:
+def test_a_request_gets_all_its_locks_or_waits_and_keeps_its_earlier_ones() -> None:
     locks = LockTable()
     ask(locks, b"a", (ROW, X))
     ask(locks, b"b", (TABLE, IX))
@@ -69,7 +69,7 @@ def test_a_request_gets_all_its_nodes_or_waits_with_what_it_held_before() -> Non
     assert locks.held_by(b"b") == {TABLE: IX, OTHER: X, ROW: X}
 
 
-def test_what_is_held_already_is_granted_again_past_those_who_wait() -> None:
+def test_a_held_lock_is_granted_again_despite_waiters() -> None:
     locks = LockTable()
     ask(locks, b"b", (ROW, X))
     assert not ask(locks, b"a", (ROW, X))
@@ -77,10 +77,10 @@ def test_what_is_held_already_is_granted_again_past_those_who_wait() -> None:
     assert locks.held_by(b"b") == {ROW: X}
 
 
-# -- who waits for whom
+# -- waiting
 
 
-def test_a_younger_request_stands_behind_an_older_conflicting_waiter() -> None:
+def test_a_younger_request_queues_behind_an_older_conflicting_waiter() -> None:
     locks = LockTable()
     ask(locks, b"a", (ROW, S))
     assert not ask(locks, b"b", (ROW, X))
@@ -101,11 +101,11 @@ def test_an_older_waiter_that_does_not_conflict_is_passed() -> None:
     ask(locks, b"a", (ROW, X))
     assert not ask(locks, b"b", (ROW, S), (OTHER, S))
     assert ask(locks, b"c", (OTHER, S))
-    assert not ask(locks, b"d", (OTHER, X)), "b stands at both of its nodes"
+    assert not ask(locks, b"d", (OTHER, X)), "b waits for both of its nodes"
 
 
-def test_an_upgrade_stands_in_order_of_age_and_not_in_front() -> None:
-    """An upgrade that is put first deadlocks: its owner is not older than who waits for it."""
+def test_an_upgrade_queues_in_order_of_age() -> None:
+    """An upgrade that jumped the queue could deadlock with an older transaction that waits for it."""
     locks = LockTable()
     for txn in (b"a", b"b", b"c"):
         ask(locks, txn, (ROW, S))
@@ -156,7 +156,7 @@ def test_the_age_decides_and_not_the_id() -> None:
     assert locks.wounds_of(b"later id") == {b"first id": ROW}
 
 
-def test_of_two_with_one_age_one_wounds_the_other_so_they_never_wait_for_each_other() -> None:
+def test_the_id_breaks_a_tie_of_ages_so_there_is_no_deadlock() -> None:
     locks = LockTable()
     assert locks.request(b"a", b"5", [(ROW, X)])
     assert locks.request(b"b", b"5", [(OTHER, X)])
@@ -176,7 +176,7 @@ def test_a_release_grants_in_order_of_age() -> None:
     assert locks.release(b"a") == [b"b", b"c", b"d"]
 
 
-def test_who_goes_while_it_waits_lets_those_behind_it_through() -> None:
+def test_releasing_a_waiter_unblocks_the_waiters_behind_it() -> None:
     locks = LockTable()
     ask(locks, b"a", (ROW, S))
     assert not ask(locks, b"b", (ROW, X))
@@ -213,7 +213,7 @@ def test_prepares_that_conflict_cannot_be_rebuilt() -> None:
 
 
 class Model:
-    """What every transaction holds and waits for, kept beside the table and checked against it by brute force."""
+    """Tracks each transaction's held and requested locks, and checks the table against them by brute force."""
 
     def __init__(self) -> None:
         self.locks = LockTable()
@@ -229,7 +229,7 @@ class Model:
         self.held.pop(txn, None)
         self.needs.pop(txn, None)
         granted = self.locks.release(txn)
-        assert granted == sorted(granted), "granted in order of age"
+        assert granted == sorted(granted), "locks are granted in order of age"
         for other in granted:
             self._granted(other)
 
@@ -243,7 +243,7 @@ class Model:
         return mode if now is None else JOIN[now][mode]
 
     def blockers(self, txn: bytes) -> tuple[set[bytes], set[bytes]]:
-        """(conflicting holders, older conflicting waiters)"""
+        """Returns the conflicting holders, and the older conflicting waiters."""
         holders, waiters = set(), set()
         for node in self.needs[txn]:
             target = self.target(txn, node)
@@ -257,13 +257,13 @@ class Model:
     def check(self) -> None:
         for a, b in combinations(self.held, 2):
             for node in self.held[a].keys() & self.held[b].keys():
-                assert not CONFLICT[self.held[a][node]][self.held[b][node]], "two conflicting holders"
+                assert not CONFLICT[self.held[a][node]][self.held[b][node]], "two holders conflict"
         assert {txn: self.locks.held_by(txn) for txn in self.held} == self.held
         assert self.locks.waiting() == sorted(self.needs)
         for txn in self.needs:
             holders, waiters = self.blockers(txn)
-            assert holders | waiters, "who is blocked by nobody does not wait"
-            # All that is waited for is older or wounded, so that waiting has no cycle.
+            assert holders | waiters, "a transaction waits although nothing blocks it"
+            # Every blocker is older or wounded, so the waits form no cycle.
             assert set(self.locks.wounds_of(txn)) == {other for other in holders if other > txn}
 
 

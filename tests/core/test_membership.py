@@ -1,5 +1,4 @@
-"""The next step of a group towards what an operator wants: whatever happens between, it gets there, and loses nothing
-on the way."""
+"""A group's steps reach the members that the operator ordered, despite any interruption, and lose no replica."""
 
 from __future__ import annotations
 
@@ -36,17 +35,17 @@ def test_a_node_is_replaced_in_three_steps() -> None:
     assert learning == Members((2, 3, 1), (4,))
     assert step(learning, {2: 4}, near=False) is None
     voting = step(learning, {2: 4})
-    assert voting == Members((4, 2, 3, 1))  # in front of whom it replaces: the preferred leader is replaced by it
+    assert voting == Members((4, 2, 3, 1))  # n4 comes before n2, so it becomes the preferred leader
     done = step(voting, {2: 4})
     assert done == Members((4, 3, 1), (), (2,))
     assert step(done, {2: 4}) is None
 
 
-def test_who_is_removed_is_replaced_by_whom_the_leader_chooses_and_by_nobody_when_there_is_nobody() -> None:
+def test_a_removed_node_is_replaced_by_the_leaders_choice_if_there_is_one() -> None:
     assert step(Members((1, 2, 3)), {3: 0}, chosen=5) == Members((1, 2, 3), (5,))
     assert step(Members((1, 2, 3), (5,)), {3: 0}, chosen=6) == Members((1, 2, 5, 3))
     assert step(Members((1, 2, 3)), {3: 0}) == Members((1, 2), (), (3,))
-    assert step(Members((3,)), {3: 0}) is None  # a group without members would be a group that is lost
+    assert step(Members((3,)), {3: 0}) is None  # removing the last member would lose the group
 
 
 def test_a_group_that_has_lost_a_replica_gets_one_again_when_there_is_a_node_for_it() -> None:
@@ -59,14 +58,14 @@ def test_a_group_that_has_lost_a_replica_gets_one_again_when_there_is_a_node_for
     assert step(learning, {4: 0}, chosen=5) == Members((1, 2), (), (3, 4))
 
 
-def test_who_learns_for_a_free_place_stays_when_somebody_else_is_replaced() -> None:
+def test_a_learner_that_fills_a_vacancy_stays_when_another_node_is_replaced() -> None:
     group = Members((1, 2), (4,), (3,))
     for _ in range(9):
         group = step(group, {2: 5}) or group
     assert (group.voters, group.learners, group.former) == ((1, 5, 4), (), (3, 2))
 
 
-def test_so_does_s0_of_its_learners() -> None:
+def test_s0_fills_a_vacancy_from_its_learners() -> None:
     fewer = Members((1, 2), (5, 4), (3,), Roster(leaving={5: 0}))
     assert next_roster_step(fewer, 3, lambda node: False, lambda node: False) is None
     grown = next_roster_step(fewer, 3, lambda node: True, lambda node: False)
@@ -75,22 +74,22 @@ def test_so_does_s0_of_its_learners() -> None:
     assert next_roster_step(grown, 3, lambda node: True, lambda node: False) is None
 
 
-def test_a_successor_that_is_to_leave_itself_or_votes_already_is_passed_over() -> None:
+def test_a_successor_that_is_leaving_or_already_votes_is_skipped() -> None:
     assert step(Members((1, 2, 3)), {3: 4, 4: 0}, chosen=5) == Members((1, 2, 3), (5,))
     assert step(Members((1, 2, 3)), {3: 2}, chosen=5) == Members((1, 2, 3), (5,))
     assert step(Members((1, 2, 3), (), (4,)), {3: 4}, chosen=5) == Members((1, 2, 3), (5,), (4,))
     assert step(Members((1, 2, 3), (4,)), {3: 4, 4: 0}) == Members((1, 2, 3), (), (4,))
-    assert step(Members((1, 2, 3), (4,)), {}) == Members((1, 2, 3), (), (4,))  # nobody is to be replaced any more
+    assert step(Members((1, 2, 3), (4,)), {}) == Members((1, 2, 3), (), (4,))  # the learner is no longer needed
 
 
-def test_while_all_voters_are_leaving_one_who_stays_comes_first() -> None:
+def test_a_new_voter_is_added_first_if_all_voters_are_leaving() -> None:
     everybody = {1: 0, 2: 0, 3: 0, 4: 0}
     assert step(Members((4, 1, 2, 3)), everybody, chosen=5) == Members((4, 1, 2, 3), (5,))
     assert step(Members((4, 1, 2, 3), (5,)), everybody) == Members((5, 4, 1, 2, 3))
     assert step(Members((5, 4, 1, 2, 3)), everybody) == Members((5, 1, 2, 3), (), (4,))
 
 
-def test_the_last_step_of_a_node_is_out_of_s0_and_it_is_gone_then() -> None:
+def test_a_node_leaves_s0_last_and_is_then_gone() -> None:
     facts = (NodeFacts(4, b"4", "n4", 7104), NodeFacts(5, b"5", "n5", 7105))
     members = Members((1, 2, 3), (4, 5), (), Roster(facts, {4: 0}))
     held: list[bool] = [True]
@@ -126,7 +125,7 @@ def test_a_voter_of_s0_is_replaced_before_it_leaves() -> None:
         (Members((1, 2)), 1, "must be listed as a former member"),
     ],
 )
-def test_what_is_no_step_is_refused(new: Members, leader: int, words: str) -> None:
+def test_an_invalid_step_is_refused(new: Members, leader: int, words: str) -> None:
     with pytest.raises(ChangeRefused, match=words):
         check_change(Members((1, 2, 3), (), (9,)), new, leader)
 
@@ -140,7 +139,7 @@ def test_members_survive_the_journal() -> None:
 
 
 class Leaders:
-    """A group under changing leaders: any voter may lead, a step may be lost, who is near changes, and orders come."""
+    """Models a group in which any voter may lead, steps get lost, peers fall behind, and new orders arrive."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -166,20 +165,20 @@ class Leaders:
         self.leader = self.rng.choice(self.members.voters)
 
     def hand_over(self) -> None:
-        """What the driver does for a leader that is to leave."""
+        """Hands over as the driver does for a leaving leader."""
         heirs = [node for node in self.members.voters if node not in self.leaving and node in self.near]
         if self.leader in self.leaving and heirs:
             self.leader = heirs[0]
 
     def step(self, is_lost: bool) -> bool:
-        """One turn of the leader; False when it has nothing to do."""
+        """Runs one turn of the leader. Returns False if it has nothing to do."""
         self.hand_over()
         new = next_step(self.members, self.leaving, self.most, self.choose, lambda node: node in self.near)
         if new is None or self.leader not in new.voters:
             return False
         check_change(self.members, new, self.leader)
         had_nobody = not self.choose() and not any(node not in self.leaving for node in self.members.learners)
-        assert len(new.voters) >= min(len(self.members.voters), self.most) or had_nobody, "a replica too few"
+        assert len(new.voters) >= min(len(self.members.voters), self.most) or had_nobody, "a replica was lost"
         assert new.voters, "a group needs a member"
         if not is_lost:
             self.members = new
@@ -196,7 +195,7 @@ class Leaders:
 
 
 @given(seed=st.integers(0, 1 << 32))
-def test_from_any_state_and_whatever_happens_between_nobody_who_is_to_leave_remains(seed: int) -> None:
+def test_all_leaving_nodes_are_eventually_removed_from_any_state(seed: int) -> None:
     rng = random.Random(seed)
     group = Leaders(rng)
     for _ in range(rng.randint(0, 60)):

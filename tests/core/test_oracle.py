@@ -1,4 +1,4 @@
-"""The oracle and the desk that asks it (cases O01, O02, O05, O06, O07; the quorum round is the coordinator's)."""
+"""Tests `Oracle` and `TimestampDesk` (cases O01, O02, O05 to O07). The coordinator's tests cover the quorum round."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ AHEAD_MS = 3_000
 
 
 def leading(reserved: int = 0, clock_ms: int = CLOCK_MS) -> Oracle:
-    """A leader whose first reservation is applied."""
+    """Returns a leader whose first reservation is applied."""
     oracle = Oracle()
     oracle.lead(reserved)
     oracle.on_reserved(oracle.reserve(AHEAD_MS, clock_ms))
@@ -32,7 +32,7 @@ def test_o01_values_rise_when_the_clock_steps_back() -> None:
 
 
 def test_o02_a_new_leader_starts_above_the_highest_reservation_in_the_log() -> None:
-    """O02: A gave up to its reservation; B's clock is five seconds behind."""
+    """O02: A has issued its whole reservation, and B's clock is five seconds behind."""
     a = Oracle()
     a.lead(0)
     reserved = a.reserve(AHEAD_MS, CLOCK_MS)
@@ -44,7 +44,7 @@ def test_o02_a_new_leader_starts_above_the_highest_reservation_in_the_log() -> N
 
 
 def test_o02_a_new_leader_gives_nothing_before_a_reservation_of_its_own() -> None:
-    """O02: what an older leader had reserved is no permission."""
+    """O02: a leader must not use an earlier leader's reservation."""
     oracle = Oracle()
     oracle.lead(at_ms(CLOCK_MS + 60_000))
     assert oracle.take(1, CLOCK_MS) == 0
@@ -62,8 +62,7 @@ def test_o05_nothing_is_given_above_the_applied_reservation() -> None:
     assert oracle.take(1, CLOCK_MS) == limit + 1
 
 
-def test_o05_a_clock_beyond_the_reservation_takes_what_is_left_of_it() -> None:
-    """O05: the reservation bounds, the clock only suggests."""
+def test_o05_a_clock_beyond_the_reservation_does_not_exceed_it() -> None:
     oracle = leading()
     assert oracle.take(1, CLOCK_MS + 2 * AHEAD_MS) <= oracle.limit
 
@@ -83,8 +82,8 @@ def test_a_reservation_is_renewed_when_less_than_half_is_left_and_proposed_once(
     assert oracle.reserve(AHEAD_MS, CLOCK_MS + AHEAD_MS // 2 + 1) == 0
 
 
-def test_leaders_in_a_row_do_not_drive_time_away_from_the_clock() -> None:
-    """Each starts behind what the one before had reserved; only the first of that is the clock's."""
+def test_successive_leaders_do_not_drive_time_away_from_the_clock() -> None:
+    """Each leader starts above the previous reservation, but only the first reserves the full margin."""
     oracle = leading()
     for _ in range(20):
         oracle = leading(oracle.limit)
@@ -92,7 +91,7 @@ def test_leaders_in_a_row_do_not_drive_time_away_from_the_clock() -> None:
     assert oracle.given < at_ms(CLOCK_MS + 2 * AHEAD_MS)
 
 
-def test_values_ahead_of_the_clock_are_counted_up_without_end() -> None:
+def test_values_ahead_of_the_clock_never_run_out() -> None:
     oracle = leading(at_ms(CLOCK_MS + 60_000))
     last = 0
     for _ in range(200):
@@ -102,7 +101,7 @@ def test_values_ahead_of_the_clock_are_counted_up_without_end() -> None:
         last = first + 99_999
 
 
-def test_an_older_reservation_applied_later_takes_nothing_back() -> None:
+def test_an_older_reservation_applied_later_does_not_lower_the_limit() -> None:
     oracle = leading()
     limit = oracle.limit
     oracle.on_reserved(limit - 5)
@@ -110,7 +109,7 @@ def test_an_older_reservation_applied_later_takes_nothing_back() -> None:
 
 
 def test_o07_the_counter_carries_into_the_milliseconds() -> None:
-    """O07: more than 2^16 values in one millisecond."""
+    """O07: more than 2^16 values are issued in one millisecond."""
     oracle = leading()
     first = oracle.take(1, CLOCK_MS)
     assert first == at_ms(CLOCK_MS)
@@ -122,8 +121,8 @@ def test_o07_the_counter_carries_into_the_milliseconds() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_value_is_given_twice_whoever_leads(seed: int) -> None:
-    """O01, O02, O05 at random: clocks jump, leaders change, reservations are applied late or get lost."""
+def test_no_value_is_issued_twice_across_leaders(seed: int) -> None:
+    """Mixes O01, O02 and O05 at random: clocks jump, leaders change, and reservations are applied late or lost."""
     rng = random.Random(seed)
     oracle, reserved, last, in_log = Oracle(), 0, 0, [0]
     oracle.lead(0)
@@ -131,7 +130,7 @@ def test_no_value_is_given_twice_whoever_leads(seed: int) -> None:
         clock = CLOCK_MS + rng.randrange(-8_000, 8_000)
         action = rng.random()
         if action < 0.05:
-            in_log.clear()  # what the old leader had not applied comes to nothing
+            in_log.clear()  # the old leader's unapplied reservations are lost
             oracle = Oracle()
             oracle.lead(reserved)
         elif action < 0.4 and (until := oracle.reserve(AHEAD_MS, clock)):
@@ -151,7 +150,7 @@ def test_no_value_is_given_twice_whoever_leads(seed: int) -> None:
 
 
 class Desk:
-    """A desk on n3 in its second life, and the values that it handed out, by asker."""
+    """Wraps a desk on n3 after its second start, and records the value that each caller got."""
 
     def __init__(self, boot: int = 2) -> None:
         self.desk = TimestampDesk(3, boot)
@@ -162,11 +161,11 @@ class Desk:
             self.desk.ask(lambda ts, name=name: self._take(name, ts))  # type: ignore[misc]
 
     def _take(self, name: str, ts: int) -> None:
-        assert name not in self.got, "one asker, one value"
+        assert name not in self.got, "each caller gets one value"
         self.got[name] = ts
 
 
-def test_who_asks_in_one_turn_shares_a_message() -> None:
+def test_callers_in_one_turn_share_a_message() -> None:
     node = Desk()
     assert node.desk.flush(0) is None
     node.ask("a", "b", "c")
@@ -177,7 +176,7 @@ def test_who_asks_in_one_turn_shares_a_message() -> None:
     assert node.got == {"a": 700, "b": 701, "c": 702}
 
 
-def test_an_answer_serves_only_who_waited_when_the_message_first_left() -> None:
+def test_a_reply_serves_only_callers_that_waited_when_the_request_was_first_sent() -> None:
     node = Desk()
     node.ask("a")
     node.desk.flush(0)
@@ -189,8 +188,8 @@ def test_an_answer_serves_only_who_waited_when_the_message_first_left() -> None:
     assert node.got == {"a": 700, "late": 800}
 
 
-def test_o06_answers_that_cross_go_to_their_own_askers() -> None:
-    """O06: the answers of two batches arrive in the other order, and again."""
+def test_o06_reordered_replies_reach_their_own_callers() -> None:
+    """O06: the replies to two batches arrive in reverse order, and one arrives twice."""
     node = Desk()
     node.ask("a", "b")
     node.desk.flush(0)
@@ -201,15 +200,15 @@ def test_o06_answers_that_cross_go_to_their_own_askers() -> None:
     assert node.got == {"a": 500, "b": 501, "c": 900}
 
 
-def test_o06_a_lost_message_is_repeated_with_the_set_it_first_carried() -> None:
-    """O06: the repeat has the same number and count; of two answers the first one counts."""
+def test_o06_a_lost_request_is_resent_for_its_original_callers() -> None:
+    """O06: the resent request has the same number and count, and the first reply counts."""
     node = Desk()
     node.ask("a", "b")
     sent = node.desk.flush(0)
     node.ask("late")
     assert node.desk.repeat(3, 4) == []
     assert node.desk.repeat(4, 4) == [sent]
-    assert node.desk.repeat(5, 4) == [], "the wait begins anew"
+    assert node.desk.repeat(5, 4) == [], "the timeout starts again"
     assert node.desk.repeat(8, 4) == [sent]
     node.desk.on_reply(TimestampReply(2, 1, 600))
     node.desk.on_reply(TimestampReply(2, 1, 650))
@@ -217,8 +216,8 @@ def test_o06_a_lost_message_is_repeated_with_the_set_it_first_carried() -> None:
     assert node.desk.repeat(99, 4) == []
 
 
-def test_o06_an_answer_for_an_earlier_life_of_the_node_is_dropped() -> None:
-    """O06: numbers begin anew with every boot, so the boot is part of the name."""
+def test_o06_a_reply_from_before_a_restart_is_dropped() -> None:
+    """O06: request numbers start again at every boot, so the boot is part of a request's identity."""
     node = Desk(boot=3)
     node.ask("a")
     node.desk.flush(0)

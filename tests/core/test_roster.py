@@ -1,4 +1,4 @@
-"""What an operator may order of the nodes, and what `s0` says then: done before is no error, impossible is refused."""
+"""Tests how an operator's orders change `s0`. A repeated order is not an error, and an impossible one is refused."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def ordered(members: Members, order: Order, replicas: int = 3) -> Members | None
 def roster(members: Members, order: Order) -> Roster:
     wanted = ordered(members, order)
     assert wanted is not None
-    assert ordered(wanted, order) is None, "ordered again, it changes nothing"
+    assert ordered(wanted, order) is None, "repeating the order changes nothing"
     return wanted.roster
 
 
 def test_a_node_is_let_in_as_a_learner_of_s0() -> None:
     assert ordered(FOUNDED, Order(ADD, 4, facts=N4)) == JOINED
     assert ordered(JOINED, Order(ADD, 4, facts=N4)) is None
-    assert ordered(JOINED, Order(ADD, 4)) is None  # it asks no more, for it is in
+    assert ordered(JOINED, Order(ADD, 4)) is None  # a node that has joined no longer sends its facts
 
 
 def test_a_node_that_leaves_and_its_successor_are_written_down() -> None:
@@ -43,7 +43,7 @@ def test_another_successor_may_be_named_as_long_as_the_node_is_there() -> None:
     assert roster(leaving, Order(REPLACE, 2, 4)).leaving == {2: 4}
 
 
-def test_a_node_that_is_gone_is_gone_whatever_is_ordered() -> None:
+def test_orders_to_remove_a_node_that_is_gone_change_nothing() -> None:
     gone = Members((1, 4, 3), (), (2,), Roster((N4,), {}, (2,)))
     for order in (Order(REMOVE, 2), Order(REPLACE, 2, 4), Order(REPLACE, 2, 9)):
         assert ordered(gone, order) is None
@@ -66,7 +66,7 @@ def test_a_node_that_is_gone_is_gone_whatever_is_ordered() -> None:
         (FOUNDED, Order("promote", 2), BadRequest, "'promote' is not a valid action"),
     ],
 )
-def test_what_cannot_be_is_refused_and_changes_nothing(
+def test_an_impossible_order_is_refused_and_changes_nothing(
     members: Members, order: Order, error: type[StoreError], words: str
 ) -> None:
     with pytest.raises(error, match=words):

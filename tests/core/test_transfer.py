@@ -1,4 +1,4 @@
-"""A store on its way, chunk by chunk, over a network that loses, repeats and reorders, to a laggard that may forget."""
+"""Sends a store in chunks over a network that loses, duplicates and reorders, to a laggard that may restart."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def chunk(offset: int, number: int = NUMBER, epoch: int = EPOCH, size: int = 95)
     return Chunk(number, epoch, SLOT, size, offset, bytes(min(CHUNK_BYTES, size - offset)))
 
 
-def test_a_window_of_chunks_is_under_way() -> None:
+def test_at_most_one_window_of_chunks_is_in_flight() -> None:
     sending = Sending(NUMBER, 95, CHUNK_BYTES)
     assert list(sending.due()) == [0, 10, 20, 30][:WINDOW]
     assert list(sending.due()) == []
@@ -26,7 +26,7 @@ def test_a_window_of_chunks_is_under_way() -> None:
     assert (sending.taken, sending.is_done) == (20, False)
 
 
-def test_what_is_not_taken_goes_again() -> None:
+def test_unacknowledged_chunks_are_resent() -> None:
     sending = Sending(NUMBER, 95, CHUNK_BYTES)
     list(sending.due())
     sending.on_taken(ChunkTaken(NUMBER, 10))
@@ -37,7 +37,7 @@ def test_what_is_not_taken_goes_again() -> None:
     assert list(sending.due()) == [10, 20, 30, 40]
 
 
-def test_what_the_laggard_knows_nothing_of_goes_from_its_beginning() -> None:
+def test_a_transfer_unknown_to_the_laggard_starts_over() -> None:
     sending = Sending(NUMBER, 95, CHUNK_BYTES)
     list(sending.due())
     sending.on_taken(ChunkTaken(NUMBER, 30))
@@ -47,8 +47,8 @@ def test_what_the_laggard_knows_nothing_of_goes_from_its_beginning() -> None:
     assert list(sending.due()) == [0, 10, 20, 30]
 
 
-def test_a_laggard_that_began_anew_by_a_late_copy_is_followed() -> None:
-    """It died when it had half of it, and a copy of the first chunk came late."""
+def test_the_sender_rewinds_for_a_laggard_that_started_over() -> None:
+    """The laggard crashed halfway, and then received a late duplicate of the first chunk."""
     sending = Sending(NUMBER, 95, CHUNK_BYTES)
     list(sending.due())
     sending.on_taken(ChunkTaken(NUMBER, 40))
@@ -59,7 +59,7 @@ def test_a_laggard_that_began_anew_by_a_late_copy_is_followed() -> None:
     assert next(sending.due()) == 10
 
 
-def test_a_late_word_of_that_changes_nothing_when_it_goes_on() -> None:
+def test_a_later_acknowledgement_overrides_not_begun() -> None:
     sending = Sending(NUMBER, 95, CHUNK_BYTES)
     list(sending.due())
     sending.on_taken(ChunkTaken(NUMBER, NOT_BEGUN))
@@ -70,13 +70,13 @@ def test_a_late_word_of_that_changes_nothing_when_it_goes_on() -> None:
 
 
 @pytest.mark.parametrize(("number", "epoch", "is_old"), [(6, 3, True), (8, 3, False), (9, 2, True), (1, 4, False)])
-def test_an_older_transfer_does_not_take_the_place_of_a_newer_one(number: int, epoch: int, is_old: bool) -> None:
+def test_an_older_transfer_does_not_replace_a_newer_one(number: int, epoch: int, is_old: bool) -> None:
     assert Receiving(1, chunk(0)).is_newer_than(chunk(0, number, epoch)) is is_old
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_it_arrives_whole_whatever_happens_on_the_way(seed: int) -> None:
-    """The laggard forgets thrice; nothing is written out of order, and all of it once it is complete."""
+def test_the_store_arrives_intact_despite_any_fault(seed: int) -> None:
+    """The laggard restarts up to three times. It writes all chunks, and writes them in order."""
     rng = random.Random(seed)
     content = rng.randbytes(rng.randint(1, 150))
     sending = Sending(NUMBER, len(content), CHUNK_BYTES)
@@ -86,7 +86,7 @@ def test_it_arrives_whole_whatever_happens_on_the_way(seed: int) -> None:
     for _ in range(20_000):
         if sending.is_done:
             break
-        if not under_way or rng.random() < 0.1:  # messages come sooner than they are missed
+        if not under_way or rng.random() < 0.1:  # messages usually arrive before the timeout
             sending.tick()
         for offset in sending.due():
             data = content[offset : offset + CHUNK_BYTES]

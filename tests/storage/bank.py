@@ -1,4 +1,4 @@
-"""The cast of the engine's tests: the bank's accounts, and short ways to speak to an engine about them."""
+"""Provides the bank's accounts table and shorthands for the engine's tests."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def creates(table: TableDef) -> Fragment:
 
 
 def apply(engine: SqliteEngine, images: list[Image], commit_ts: int) -> None:
-    """One entry, one local transaction."""
+    """Applies the images as one entry in one local transaction."""
     engine.begin()
     engine.install(images, commit_ts)
     engine.advance(engine.applied + 1, 1)
@@ -50,7 +50,7 @@ def apply(engine: SqliteEngine, images: list[Image], commit_ts: int) -> None:
 
 
 def commits(engine: SqliteEngine, commit_ts: int, *fragments: Fragment) -> list[Image]:
-    """Evaluate and apply; the images."""
+    """Evaluates and applies the fragments, and returns their images."""
     evaluation = engine.evaluate(fragments)
     assert evaluation.error is None, evaluation.error
     apply(engine, evaluation.images, commit_ts)
@@ -58,7 +58,7 @@ def commits(engine: SqliteEngine, commit_ts: int, *fragments: Fragment) -> list[
 
 
 def opened(engine: SqliteEngine, *accounts: tuple[int, int], at: int = 10) -> SqliteEngine:
-    """Slot 1 creates the accounts, slot 2 fills them."""
+    """Creates the accounts table in slot 1, and fills it in slot 2."""
     engine.begin()
     engine.define(CreateTable(ACCOUNTS), 0)
     engine.advance(1, 1)

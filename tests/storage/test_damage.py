@@ -1,4 +1,4 @@
-"""A byte of a store changes on the disk: whoever reads that page meets an error, and never a wrong row."""
+"""If a byte of a store changes on disk, every read of that page fails and never returns a wrong row."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ READ = reads("SELECT note FROM t2_1 WHERE id = 5", snapshot_sql="SELECT note FRO
 
 
 def make(path: Path) -> None:
-    """A bank, with MARK at account 5."""
+    """Creates a bank with MARK in account 5."""
     engine = opened(SqliteEngine(path), *((number, 100) for number in range(200)))
     commits(engine, 20, writes("UPDATE t2_1 SET note = ? WHERE id = 5", MARK))
     engine.close()
 
 
 def flip(path: Path, at: int = -1) -> None:
-    """One bit; of MARK, if no place is named."""
+    """Flips one bit at the offset `at`, or in MARK."""
     content = bytearray(path.read_bytes())
     at = content.index(MARK.encode()) if at < 0 else at
     content[at] ^= 1
@@ -45,7 +45,7 @@ def copied(path: Path) -> None:
 
 
 def changes(engine: SqliteEngine) -> None:
-    """As another replica's entry does."""
+    """Applies images that another replica evaluated."""
     sound = opened(SqliteEngine(None), *((number, 100) for number in range(200)))
     commits(sound, 20, writes("UPDATE t2_1 SET note = ? WHERE id = 5", MARK))
     images = sound.evaluate([writes("UPDATE t2_1 SET balance = 1 WHERE id = 5")]).images
@@ -73,7 +73,7 @@ def looked_at_by_a_helper(engine: SqliteEngine) -> None:
     ],
     ids=["evaluated", "read", "applied", "in a helper", "copied"],
 )
-def test_whoever_reads_a_damaged_page_hears_of_it(tmp_path: Path, use: Callable[[SqliteEngine], object]) -> None:
+def test_every_read_of_a_damaged_page_fails(tmp_path: Path, use: Callable[[SqliteEngine], object]) -> None:
     path = tmp_path / "s1.1.db"
     make(path)
     engine = SqliteEngine(path)
@@ -85,7 +85,7 @@ def test_whoever_reads_a_damaged_page_hears_of_it(tmp_path: Path, use: Callable[
 
 
 def test_no_byte_of_a_file_can_change_unseen(tmp_path: Path) -> None:
-    """Of the header each byte, of every page one, at another place each time. At the latest a copy of all meets it."""
+    """Damages each header byte, and one byte of each page at varying offsets. A full copy must detect each."""
     path = tmp_path / "s1.1.db"
     make(path)
     sound = path.read_bytes()
@@ -98,7 +98,7 @@ def test_no_byte_of_a_file_can_change_unseen(tmp_path: Path) -> None:
             copied(path)
 
 
-def test_what_a_coordinator_looks_up_is_checked_too(tmp_path: Path) -> None:
+def test_a_coordinators_lookups_detect_damage_too(tmp_path: Path) -> None:
     path = tmp_path / "c1.1.db"
     store = SqliteDecisions(path)
     store.begin()

@@ -1,4 +1,4 @@
-"""The journal on real files: what is read back after a good end, a torn end and damage."""
+"""Tests what the journal replays from real files after a clean shutdown, a torn write, and damage."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Watch:
 
 @contextmanager
 def journal_in(directory: Path, segment_bytes: int = 1 << 20) -> Iterator[tuple[Journal, list[bytes], Watch]]:
-    """An open journal, what it replayed, and its watch."""
+    """Yields an open journal, its replayed records, and its watch."""
     watch = Watch()
     journal = Journal(
         directory,
@@ -132,8 +132,8 @@ def last_batch_bounds(records: list[bytes], before: list[bytes]) -> tuple[int, i
 
 
 @pytest.mark.parametrize("is_cut_to_zeros", [False, True])
-def test_a_last_batch_torn_at_any_byte_is_cut(tmp_path: Path, is_cut_to_zeros: bool) -> None:
-    """Case P26."""
+def test_a_last_batch_torn_at_any_byte_is_truncated(tmp_path: Path, is_cut_to_zeros: bool) -> None:
+    """Covers case P26."""
     write_batches(tmp_path, [b"first"], [b"second", b"third"])
     whole = segment(tmp_path, 1).read_bytes()
     start, end = last_batch_bounds([b"second", b"third"], [b"first"])
@@ -144,7 +144,7 @@ def test_a_last_batch_torn_at_any_byte_is_cut(tmp_path: Path, is_cut_to_zeros: b
         assert read_all(tmp_path) == [b"first", b"after"]
 
 
-def test_a_bit_flip_anywhere_in_the_last_batch_cuts_it(tmp_path: Path) -> None:
+def test_a_bit_flip_anywhere_in_the_last_batch_truncates_it(tmp_path: Path) -> None:
     write_batches(tmp_path, [b"first"], [b"second", b"third"])
     whole = segment(tmp_path, 1).read_bytes()
     for position in range(*last_batch_bounds([b"second", b"third"], [b"first"])):
@@ -154,7 +154,7 @@ def test_a_bit_flip_anywhere_in_the_last_batch_cuts_it(tmp_path: Path) -> None:
 
 
 def test_a_bit_flip_anywhere_before_the_last_batch_is_corrupt(tmp_path: Path) -> None:
-    """Case P25."""
+    """Covers case P25."""
     write_batches(tmp_path, [b"first"], [b"second"], [b"third"])
     whole = segment(tmp_path, 1).read_bytes()
     _, end = last_batch_bounds([b"second"], [b"first"])
@@ -181,7 +181,7 @@ def test_an_earlier_segment_that_lost_its_end_is_corrupt(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("missing", [1, 2, 3])
 def test_a_missing_segment_is_corrupt_until_it_is_back(tmp_path: Path, missing: int) -> None:
-    """The newest one, too: what it said is promised."""
+    """This includes the newest segment, which holds promises too."""
     write_batches(tmp_path, *[[b"x" * 600]] * 3, segment_bytes=1000)
     segment(tmp_path, missing).rename(tmp_path / "found")
     for _ in range(2):
@@ -231,7 +231,7 @@ def test_a_segment_whose_header_was_torn_is_begun_again(tmp_path: Path) -> None:
     assert read_all(tmp_path) == [b"a" * 600, b"b" * 600, b"c"]
 
 
-def test_what_is_released_goes_when_the_next_segment_is_begun(tmp_path: Path) -> None:
+def test_released_segments_are_deleted_when_the_next_one_starts(tmp_path: Path) -> None:
     names = [segment(tmp_path, number).name for number in range(1, 6)]
     with journal_in(tmp_path, 1000) as (journal, _, watch):
         for record in (b"a", b"b", b"c"):
@@ -248,14 +248,14 @@ def test_what_is_released_goes_when_the_next_segment_is_begun(tmp_path: Path) ->
     assert read_all(tmp_path) == [b"c" * 600, b"d" * 600, b"e" * 600]
 
 
-def test_several_segments_that_may_go_do_not_wait_for_a_full_one(tmp_path: Path) -> None:
+def test_releasing_several_segments_starts_a_new_one_early(tmp_path: Path) -> None:
     with journal_in(tmp_path, 1000) as (journal, _, watch):
         for record in (b"a" * 600, b"b" * 600, b"c" * 600, b"d"):
             journal.append([record])
             watch.wait_for(journal.submit())
         assert journal.segment == 3
         journal.release(2)
-        for record in (b"e", b"f"):  # only one can go: they fit in
+        for record in (b"e", b"f"):  # only one segment is released, so these go into the current one
             journal.append([record])
             watch.wait_for(journal.submit())
         assert journal.segment == 3
@@ -268,7 +268,7 @@ def test_several_segments_that_may_go_do_not_wait_for_a_full_one(tmp_path: Path)
 
 
 def released(directory: Path) -> None:
-    """Segments 3 and 4 are all that is left."""
+    """Writes a journal of which only the segments 3 and 4 remain."""
     with journal_in(directory, 1000) as (journal, _, watch):
         for record in (b"a", b"b", b"c", b"d"):
             if record == b"d":
@@ -277,14 +277,14 @@ def released(directory: Path) -> None:
             watch.wait_for(journal.submit())
 
 
-def test_a_missing_first_segment_is_missed_although_older_ones_are_rightly_gone(tmp_path: Path) -> None:
+def test_the_loss_of_the_oldest_needed_segment_is_detected(tmp_path: Path) -> None:
     released(tmp_path)
     segment(tmp_path, 3).unlink()
     with pytest.raises(Corrupt, match="segment 3 is missing"):
         read_all(tmp_path)
 
 
-def test_a_removal_that_broke_off_is_finished(tmp_path: Path) -> None:
+def test_an_interrupted_deletion_is_finished_at_startup(tmp_path: Path) -> None:
     released(tmp_path)
     segment(tmp_path, 2).write_bytes(b"half gone")
     assert read_all(tmp_path) == [b"c" * 600, b"d" * 600]
@@ -306,6 +306,6 @@ def test_two_processes_never_share_a_journal(tmp_path: Path) -> None:
     assert read_all(tmp_path) == []
 
 
-def test_free_space_is_told(tmp_path: Path) -> None:
+def test_free_space_is_reported(tmp_path: Path) -> None:
     with journal_in(tmp_path) as (journal, _, _):
         assert journal.free_bytes() > 0

@@ -1,4 +1,4 @@
-"""The journal on a counterfeit disk: the order of its calls, failures, and crashes that lose what was not synced."""
+"""Tests the journal on a fake disk: the order of its calls, I/O errors, and crashes that lose unsynced writes."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ HOME = Path("journal")
 
 
 class Disk(Files):
-    """Files in memory: what is written is there, what is synced survives `crash`. Directory entries are synced apart.
+    """Keeps files in memory. Only synced data is sure to survive a crash, and directory entries need their own sync.
 
-    `calls` records (call, file name); `gate`, when cleared, holds every sync; `fail` holds what a call raises.
+    `calls` records (call, file name). Clearing `gate` blocks every sync. `fail` maps a call to the error it raises.
     """
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ class Disk(Files):
         self.unsynced.setdefault(name, []).append((offset, data))
 
     def remove(self, path: Path) -> None:
-        """The entry is back after a crash, unless the directory was synced."""
+        """Removes a file. It reappears after a crash unless the directory was synced."""
         self.calls.append(("remove", path.name))
         del self.now[path.name]
 
@@ -99,7 +99,7 @@ class Disk(Files):
         return 1 << 30
 
     def after_crash(self, keep: Callable[[int], int]) -> Disk:
-        """The disk that the next process finds: all that was synced; of other writes `keep(length)` bytes each."""
+        """Returns the disk after a crash, with all synced data and `keep(length)` bytes of each other write."""
         disk = Disk()
         for name in sorted(self.entries):
             content = bytearray(self.synced.get(name, b""))
@@ -114,7 +114,7 @@ class Disk(Files):
 
 
 class Run:
-    """A journal on a disk, with what it reported."""
+    """Runs a journal on a disk and records its callbacks."""
 
     def __init__(self, disk: Disk, **options: Any) -> None:
         self.changed = threading.Condition()
@@ -126,7 +126,7 @@ class Run:
         self.replayed = list(self.journal.replay())
 
     def _on_durable(self, ticket: int) -> None:
-        assert not self.disk.unsynced, "durable was told of what is not synced"
+        assert not self.disk.unsynced, "unsynced data was reported as durable"
         with self.changed:
             self.tickets.append(ticket)
             self.changed.notify_all()
@@ -156,7 +156,7 @@ def replay_of(disk: Disk) -> list[bytes]:
 
 
 def hold_in_sync(run: Run, *records: bytes) -> int:
-    """Submit a batch and return when its sync has begun and hangs."""
+    """Submits a batch, and returns once its sync is blocked."""
     run.disk.gate.clear()
     while run.disk.in_sync.acquire(blocking=False):
         pass
@@ -165,7 +165,7 @@ def hold_in_sync(run: Run, *records: bytes) -> int:
     return ticket
 
 
-def test_while_a_batch_is_synced_the_next_gathers_and_leaves_as_one() -> None:
+def test_records_submitted_during_a_sync_form_one_batch() -> None:
     run = Run(Disk())
     run.disk.calls.clear()
     first = hold_in_sync(run, b"a")
@@ -180,7 +180,7 @@ def test_while_a_batch_is_synced_the_next_gathers_and_leaves_as_one() -> None:
     assert replay_of(run.disk) == [b"a", b"b", b"c", b"d", b"e"]
 
 
-def test_nothing_is_written_between_a_write_and_its_sync_over_segments_too() -> None:
+def test_every_write_is_synced_before_the_next_even_across_segments() -> None:
     run = Run(Disk())
     for number in range(40):
         run.put_durably(b"%d" % number * 100)
@@ -202,7 +202,7 @@ def test_a_new_segment_syncs_itself_and_its_directory_before_its_first_batch() -
         ("write", "segment-000000000002"),
         ("sync", "segment-000000000002"),
         ("sync directory", ""),
-        ("remove", "begun-000000000001"),  # another name says by now that the second one has begun
+        ("remove", "begun-000000000001"),  # the marker of the second segment exists by now
         ("sync directory", ""),
         ("write", "segment-000000000002"),
         ("sync", "segment-000000000002"),
@@ -211,7 +211,7 @@ def test_a_new_segment_syncs_itself_and_its_directory_before_its_first_batch() -
 
 @pytest.mark.parametrize(("call", "number"), [("write", errno.EIO), ("sync", errno.EIO), ("sync", errno.ENOSPC)])
 def test_after_a_failed_write_or_sync_nothing_is_ever_written(call: str, number: int) -> None:
-    """Case P03."""
+    """Covers case P03."""
     run = Run(Disk())
     run.put_durably(b"kept")
     run.disk.fail = {call: OSError(number, "planted")}
@@ -237,7 +237,7 @@ def test_a_failed_new_segment_ends_all_writing() -> None:
     assert replay_of(run.disk.after_crash(lambda length: length)) == [b"a" * 900]
 
 
-def test_a_batch_that_was_written_but_not_synced_is_synced_before_it_is_built_upon() -> None:
+def test_startup_syncs_a_batch_that_was_only_written() -> None:
     run = Run(Disk())
     run.put_durably(b"a")
     hold_in_sync(run, b"b")
@@ -248,7 +248,7 @@ def test_a_batch_that_was_written_but_not_synced_is_synced_before_it_is_built_up
     killed.entries = set(run.disk.entries)
     run.disk.gate.set()
     assert replay_of(killed) == [b"a", b"b"]
-    # Written anew, for the kernel may hold pages that it failed to write and calls clean.
+    # The batch is rewritten, because the kernel may treat pages that it failed to write as clean.
     assert [call for call, _ in killed.calls] == ["write", "sync", "sync directory"]
     assert replay_of(killed.after_crash(lambda _: 0)) == [b"a", b"b"]
 
@@ -258,7 +258,7 @@ batches = st.lists(st.lists(st.binary(max_size=200), min_size=1, max_size=5), mi
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(batches, st.floats(0, 1)), min_size=1, max_size=4), batches)
-def test_after_any_crash_what_was_told_durable_is_there_and_no_more_than_was_appended(
+def test_a_crash_keeps_all_durable_records_and_invents_none(
     runs: list[tuple[list[list[bytes]], float]], last: list[list[bytes]]
 ) -> None:
     disk, expected = Disk(), []
@@ -272,7 +272,7 @@ def test_after_any_crash_what_was_told_durable_is_there_and_no_more_than_was_app
         disk = run.disk.after_crash(lambda length, part=fraction: int(length * part))  # type: ignore[misc]
         run.disk.gate.set()
         run.journal.close()
-        # All of the batch may be there, when only zeros that were written along with it are lost.
+        # The whole batch survives if the crash loses only its padding.
         if len(replay_of(disk)) > len(expected):
             expected.append(b"in the air")
     run = Run(disk)
@@ -282,7 +282,7 @@ def test_after_any_crash_what_was_told_durable_is_there_and_no_more_than_was_app
     assert replay_of(run.disk) == expected + [record for batch in last for record in batch]
 
 
-def test_old_segments_go_only_when_the_header_that_says_so_is_durable() -> None:
+def test_old_segments_are_deleted_only_after_the_new_header_is_durable() -> None:
     run = Run(Disk(), segment_bytes=1000)
     for number in range(3):
         run.put_durably(b"%d" % number * 900)
@@ -303,8 +303,8 @@ def test_old_segments_go_only_when_the_header_that_says_so_is_durable() -> None:
     run.journal.close()
 
 
-def test_what_is_released_while_a_header_is_written_stays_for_the_next_one() -> None:
-    """The header says that segment 1 is needed: so it must be there, whatever was released since."""
+def test_segments_released_while_a_header_is_written_wait_for_the_next_one() -> None:
+    """The header names segment 1 as needed, so it must stay even though it was released since."""
     run = Run(Disk(), segment_bytes=1000)
     for number in range(3):
         run.put_durably(b"%d" % number * 900)
@@ -323,9 +323,7 @@ def test_what_is_released_while_a_header_is_written_stays_for_the_next_one() -> 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.integers(100, 900), st.booleans()), min_size=1, max_size=25), st.floats(0, 1))
-def test_whatever_was_released_all_behind_it_is_there_after_a_crash(
-    steps: list[tuple[int, bool]], fraction: float
-) -> None:
+def test_all_unreleased_records_survive_a_crash(steps: list[tuple[int, bool]], fraction: float) -> None:
     run = Run(Disk(), segment_bytes=1000)
     where: list[tuple[int, bytes]] = []
     needed = 1
@@ -355,7 +353,7 @@ def test_damage_before_the_last_batch_never_goes_unnoticed(appended: list[list[b
     run = Run(Disk())
     for batch in appended:
         run.put_durably(*batch)
-    # Where the last batch begins: it is the only place at which damage cannot be told from a torn write.
+    # Only in the last batch is damage indistinguishable from a torn write.
     ends = len(run.disk.calls)
     before = {name: bytes(content) for name, content in run.disk.now.items()}
     run.put_durably(b"the last")

@@ -1,4 +1,4 @@
-"""The journal waits for room on its disk, and for descriptors, instead of ending the node."""
+"""The journal waits for disk space and file descriptors, instead of stopping the node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.storage.test_journal_disk import WAIT_S, Disk, Run, replay_of
 
 
 def run_out_of_room(run: Run, number: int, part: int, *records: bytes) -> None:
-    """Submit these while each write ends with that error after `part` bytes; returns when one did."""
+    """Submits records while each write fails with errno `number` after `part` bytes. Returns after a failure."""
     write, has_failed = run.disk.write, threading.Event()
 
     def fail(fd: int, data: bytes, offset: int) -> None:
@@ -43,8 +43,8 @@ def test_a_write_without_room_is_repeated_until_there_is_some(number: int, size:
     assert replay_of(run.disk.after_crash(lambda _: 0)) == [b"a" * 500, b"b" * size, b"c"]
 
 
-def test_what_is_written_in_part_is_completed_where_it_began() -> None:
-    """Meanwhile segments may go, which begins a new one: then the part would be damage in the middle of the journal."""
+def test_a_partly_written_batch_is_completed_in_place() -> None:
+    """A release may call for a new segment meanwhile, which would leave the partial batch behind as damage."""
     run = Run(Disk(), segment_bytes=1000)
     for size in (900, 900, 500):
         run.put_durably(b"a" * size)

@@ -1,4 +1,4 @@
-"""A table gets its place in a shard's file with its first row, so a thousand definitions cost no more than one each."""
+"""A table is laid out only with its first row, so a definition costs the same however many tables exist."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def laid_out(engine: SqliteEngine) -> set[str]:
 
 @pytest.fixture(params=["file", "memory"])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SqliteEngine]:
-    """With a hundred tables."""
+    """Yields an engine with a hundred tables."""
     opened = SqliteEngine(tmp_path / "s1.db" if request.param == "file" else None)
     for id in range(FIRST, FIRST + 100):
         assert attempt_of(opened, id) == ("", "")
@@ -65,7 +65,7 @@ def test_a_definition_takes_a_few_statements_however_many_tables_there_are(engin
     assert laid_out(engine) == set()
 
 
-def test_a_table_without_rows_is_read_as_empty_and_gets_its_place_with_the_first_row(engine: SqliteEngine) -> None:
+def test_a_table_reads_as_empty_until_its_first_row_lays_it_out(engine: SqliteEngine) -> None:
     assert read(engine, FIRST) == []
     commits(engine, 500, add(FIRST, 1))
     assert read(engine, FIRST) == [[1, "x"]]
@@ -85,7 +85,7 @@ def test_a_replica_lays_a_table_out_for_images_that_another_one_evaluated(engine
     assert read(engine, FIRST + 1) == [[2, "y"]]
 
 
-def test_a_column_comes_to_a_table_without_rows(engine: SqliteEngine) -> None:
+def test_a_column_can_be_added_to_a_table_without_rows(engine: SqliteEngine) -> None:
     assert read(engine, FIRST) == []
     wide = notes(FIRST, ColumnDef("n", "INT", has_default=True, default=5))
     ddl = AddColumns(msgspec.structs.replace(wide, version=600), 1)
@@ -117,7 +117,7 @@ def test_readers_in_other_threads_see_the_first_row_when_it_is_committed(tmp_pat
     engine.close()
 
 
-def test_history_goes_from_many_tables_a_few_at_a_time(engine: SqliteEngine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_is_pruned_from_a_few_tables_at_a_time(engine: SqliteEngine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_tables, "PRUNED_AT_ONCE", 2)
     tables = range(FIRST, FIRST + 5)
     for table in tables:
@@ -132,7 +132,7 @@ def test_history_goes_from_many_tables_a_few_at_a_time(engine: SqliteEngine, mon
     assert left == [[]] * 5
 
 
-def test_dropped_tables_go_whether_they_had_rows_or_not(engine: SqliteEngine) -> None:
+def test_dropped_tables_are_removed_with_or_without_rows(engine: SqliteEngine) -> None:
     commits(engine, 500, add(FIRST, 1))
     for table in (FIRST, FIRST + 1):
         define(engine, DropTable(table, 600 + table), 600)
@@ -142,7 +142,7 @@ def test_dropped_tables_go_whether_they_had_rows_or_not(engine: SqliteEngine) ->
     assert engine.table_named(f"notes{FIRST}") is None
 
 
-def test_what_is_laid_out_is_known_after_a_restart(tmp_path: Path) -> None:
+def test_layouts_survive_a_restart(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path / "s1.db")
     for id in (FIRST, FIRST + 1):
         define(engine, CreateTable(notes(id)), id)
@@ -156,7 +156,7 @@ def test_what_is_laid_out_is_known_after_a_restart(tmp_path: Path) -> None:
 
 
 def test_wide_tables_of_others_do_not_use_up_the_time_of_a_read(tmp_path: Path) -> None:
-    """A connection parses the whole schema with its first statement after a change of it."""
+    """After a schema change, a connection's next statement parses the whole schema."""
     engine = SqliteEngine(tmp_path / "s1.db")
     columns = [ColumnDef(f"c{number}", "INT") for number in range(990)]
     for id in range(FIRST, FIRST + 30):

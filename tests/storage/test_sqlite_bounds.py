@@ -1,4 +1,4 @@
-"""The bounds of an evaluation on the SQLite engine: its time, its result, its changes."""
+"""Tests the SQLite engine's limits on the time, the result and the changes of an evaluation."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def engine() -> Iterator[SqliteEngine]:
     engine.close()
 
 
-def test_an_evaluation_past_its_budget_is_broken_off_and_leaves_nothing() -> None:
+def test_an_evaluation_over_its_budget_is_interrupted_and_changes_nothing() -> None:
     seconds = itertools.count()
     engine = opened(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
     with pytest.raises(TakesLong):
@@ -54,7 +54,7 @@ def test_the_budget_is_for_all_fragments_together() -> None:
     ],
 )
 def test_a_long_value_is_left_to_a_helper_at_once(sql: str) -> None:
-    """A function, and SQLite itself while it copies a value, look at no clock."""
+    """Neither a function call nor SQLite's copying of a value can be interrupted."""
     engine = opened(SqliteEngine(None, clock=lambda: 1.0), (1, 100))
     commits(engine, 20, writes("UPDATE t2_1 SET note = ?1", "x" * 100_000))
     fragment = writes(sql) if sql.startswith("UPDATE") else reads(sql)
@@ -64,7 +64,7 @@ def test_a_long_value_is_left_to_a_helper_at_once(sql: str) -> None:
     engine.close()
 
 
-def test_a_check_that_calls_a_function_is_asked_when_a_statement_is_evaluated_and_not_again_by_the_replicas() -> None:
+def test_a_check_that_calls_a_function_runs_on_evaluation_but_not_on_apply() -> None:
     slow = msgspec.structs.replace(ACCOUNTS, id=3, checks=(CheckDef("c", "pg_like(note, '%x%', '')"),))
     engine = SqliteEngine(None)
     engine.begin()
@@ -74,12 +74,12 @@ def test_a_check_that_calls_a_function_is_asked_when_a_statement_is_evaluated_an
     refused = engine.evaluate([writes("INSERT INTO t3_1 (id, balance, note) VALUES (1, 1, 'a')", table=3)]).error
     assert refused is not None
     assert refused.sqlstate == "23514"
-    apply(engine, [Image(3, None, 0, [1, 1, "a"])], 10)  # whoever evaluated it vouches for it
+    apply(engine, [Image(3, None, 0, [1, 1, "a"])], 10)  # the replica trusts the evaluation
     assert engine.evaluate([reads("SELECT note FROM t3_1")]).rows[0].rows == [["a"]]
     engine.close()
 
 
-def test_a_fault_in_one_of_our_functions_is_told_and_harms_nothing(engine: SqliteEngine) -> None:
+def test_a_bug_in_one_of_our_functions_is_reported_and_harms_nothing(engine: SqliteEngine) -> None:
     def broken() -> None:
         raise KeyError("a fault of ours")
 
@@ -119,7 +119,7 @@ def test_results_and_changes_over_the_bounds_are_refused(
     assert rows_now(engine) == [[1, 100, None, 10], [2, 200, None, 10], [3, 300, None, 10]]
 
 
-def test_a_result_cut_short_does_not_meet_the_next_statement(
+def test_an_interrupted_result_does_not_affect_the_next_statement(
     engine: SqliteEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sqlite_connection, "RESULT_ROWS", 0)

@@ -1,4 +1,4 @@
-"""Evaluation on the SQLite engine: what statements give, which images they leave, how they fail."""
+"""Tests the results, row images and errors of evaluations on the SQLite engine."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def images_of(engine: SqliteEngine, *fragments: Fragment) -> list[Image]:
 
 
 def error_of(engine: SqliteEngine, *fragments: Fragment) -> tuple[str, str, str]:
-    """(code, sqlstate, message), after a check that nothing was left behind."""
+    """Returns (code, sqlstate, message), and checks that the evaluation changed nothing."""
     before = rows_now(engine)
     evaluation = engine.evaluate(fragments)
     assert evaluation.error is not None
@@ -156,7 +156,7 @@ def test_rows_copied_whole_from_another_table_do_not_escape_the_hook(engine: Sql
         ),
     ],
 )
-def test_violations_are_told_as_postgresql_tells_them(
+def test_violations_are_reported_as_in_postgresql(
     engine: SqliteEngine, sql: str, expected: tuple[str, str, str]
 ) -> None:
     assert error_of(engine, writes(sql)) == expected
@@ -171,7 +171,7 @@ def test_a_check_that_is_neither_true_nor_false_holds(engine: SqliteEngine) -> N
     assert images_of(engine, writes("INSERT INTO t4_1 (id, flag) VALUES ('a', NULL)", table=4)) != []
 
 
-def test_of_several_checks_the_first_by_name_is_told(engine: SqliteEngine) -> None:
+def test_the_first_violated_check_by_name_is_reported(engine: SqliteEngine) -> None:
     checks = tuple(CheckDef(name, "id > 0") for name in ("b", "a", "c"))
     engine.begin()
     engine.define(CreateTable(TableDef(4, "notes", 1, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,), checks)), 0)
@@ -236,7 +236,7 @@ def test_parameters_that_do_not_bind_are_the_requests_fault(
         "SELECT name FROM pragma_table_info('t2_1')",
     ],
 )
-def test_what_is_no_business_of_a_statement_is_refused_again_and_again(engine: SqliteEngine, sql: str) -> None:
+def test_the_sandbox_refuses_a_forbidden_statement_every_time(engine: SqliteEngine, sql: str) -> None:
     for _ in range(2):
         assert error_of(engine, writes(sql))[:2] == ("bad_request", "42501")
     assert engine.applied == 2
@@ -252,11 +252,11 @@ def test_a_statement_writes_no_table_that_its_fragment_does_not_name(engine: Sql
     assert error_of(engine, reads("DELETE FROM t2_1 RETURNING id"))[1] == "42501"
 
 
-def test_an_unknown_column_in_double_quotes_is_no_string(engine: SqliteEngine) -> None:
+def test_an_unknown_column_in_double_quotes_is_not_a_string(engine: SqliteEngine) -> None:
     assert error_of(engine, reads('SELECT id FROM t2_1 WHERE note = "nothing"'))[0] == "internal"
 
 
-# -- side by side
+# -- sharing the connection
 
 
 def test_repeated_texts_are_prepared_once_whatever_is_bound(engine: SqliteEngine) -> None:
@@ -279,7 +279,7 @@ def test_repeated_texts_are_prepared_once_whatever_is_bound(engine: SqliteEngine
     assert len(prepared) == before
 
 
-def test_evaluations_behind_one_another_leave_nothing_and_see_what_is_applied_between(tmp_path: Path) -> None:
+def test_consecutive_evaluations_change_nothing_and_see_applies_between_them(tmp_path: Path) -> None:
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 100))
     spend = [writes("UPDATE t2_1 SET balance = balance - 40 WHERE id = 1 RETURNING balance")]
     for _ in range(2):
@@ -290,7 +290,7 @@ def test_evaluations_behind_one_another_leave_nothing_and_see_what_is_applied_be
     apply(engine, found.images, 20)
     assert engine.evaluate(spend, budget_ms=50).rows[0].rows == [[20]]
     assert rows_now(engine) == [[1, 60, None, 20], [2, 100, None, 10]]
-    assert engine.sync() == engine.applied  # an evaluation holds up nobody
+    assert engine.sync() == engine.applied  # an evaluation does not block a checkpoint
     engine.close()
 
 
@@ -306,7 +306,7 @@ def test_evaluations_write_nothing_however_many_pages_they_change(tmp_path: Path
     engine.close()
 
 
-def test_a_definition_that_was_only_tried_has_texts_prepared_anew_but_once(engine: SqliteEngine) -> None:
+def test_trying_a_definition_invalidates_prepared_statements_only_once(engine: SqliteEngine) -> None:
     prepared = []
 
     def count(*asked: object) -> int:
@@ -323,7 +323,7 @@ def test_a_definition_that_was_only_tried_has_texts_prepared_anew_but_once(engin
     assert len(prepared) == before
 
 
-def test_what_an_apply_changes_is_not_collected(engine: SqliteEngine) -> None:
+def test_applied_changes_are_not_collected_as_images(engine: SqliteEngine) -> None:
     commits(engine, 20, writes("UPDATE t2_1 SET balance = 0"))
     assert engine._changes == []
 

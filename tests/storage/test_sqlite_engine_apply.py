@@ -1,4 +1,4 @@
-"""Applying to the SQLite engine: versions, history, slots, snapshots, and what is left after a crash."""
+"""Tests applying entries to the SQLite engine: versions, history, slots, snapshots and crash recovery."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def engine() -> Iterator[SqliteEngine]:
 
 
 def stops(engine: SqliteEngine, *images: Image, at: int = 20) -> str:
-    """The words of the stop, after a check that nothing can be committed and nothing was left."""
+    """Returns the message of ReplicaStopped, and checks that nothing can be committed and nothing has changed."""
     rows, past = rows_now(engine), history(engine)
     engine.begin()
     with pytest.raises(ReplicaStopped) as stopped:
@@ -109,7 +109,7 @@ def test_a_deleted_key_may_be_taken_in_the_same_call(engine: SqliteEngine) -> No
 # -- slots and local transactions
 
 
-def test_slots_come_one_by_one(engine: SqliteEngine) -> None:
+def test_slots_must_be_consecutive(engine: SqliteEngine) -> None:
     for slot in (1, 2, 4):
         engine.begin()
         with pytest.raises(ReplicaStopped, match=f"slot {slot} cannot follow the applied slot 2"):
@@ -142,7 +142,7 @@ def test_a_rollback_restores_rows_records_slot_and_tables(engine: SqliteEngine) 
     assert engine.tables() == [ACCOUNTS, NOTES]
 
 
-def test_a_table_that_is_there_stops_the_replica(engine: SqliteEngine) -> None:
+def test_creating_an_existing_table_stops_the_replica(engine: SqliteEngine) -> None:
     engine.begin()
     with pytest.raises(ReplicaStopped, match="table 2 is there already"):
         engine.define(CreateTable(ACCOUNTS), 0)
@@ -175,7 +175,7 @@ def test_a_snapshot_shows_what_was_committed_at_or_below_its_timestamp(engine: S
     ]
 
 
-def test_a_snapshot_read_tells_what_its_statement_does_wrong(engine: SqliteEngine) -> None:
+def test_a_snapshot_read_reports_the_error_of_its_statement(engine: SqliteEngine) -> None:
     with pytest.raises(StoreError) as raised:
         engine.read(reads("", 1, 2, snapshot_sql=ROWS_AT, statement=3), 10)
     assert (raised.value.info.sqlstate, raised.value.info.statement) == ("42P02", 3)
@@ -235,7 +235,7 @@ def test_a_file_that_is_not_the_engines_is_refused(tmp_path: Path) -> None:
         SqliteEngine(tmp_path / "s1.db")
 
 
-def test_a_file_that_others_moved_is_not_committed_to(tmp_path: Path) -> None:
+def test_a_commit_fails_if_the_files_applied_slot_has_changed(tmp_path: Path) -> None:
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     stranger = apsw.Connection(str(tmp_path / "s1.db"))
     stranger.execute("UPDATE engine_state SET applied = 1")
@@ -252,7 +252,7 @@ SLOTS = 60
 
 
 def slot_images(slot: int) -> list[Image]:
-    """What slot 3 and each later one does: account 1 counts the slots, another account comes."""
+    """Returns the images for a slot from 3 on, which set account 1 to the slot's number and add an account."""
     return [Image(2, [1], 10 if slot == 3 else slot * 10 - 10, [1, slot, None]), Image(2, None, 0, [slot, slot, None])]
 
 

@@ -1,4 +1,4 @@
-"""Random transactions on two SQLite engines against a dict that keeps every version of everything."""
+"""Runs random transactions on two SQLite engines, and compares them with a model that keeps every version."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from nodes.storage.sqlite import SqliteEngine
 from tests.storage.bank import apply, history, opened, reads, rows_at, rows_now, writes
 
 Accounts = dict[int, int]
-Step = tuple[Fragment, Callable[[Accounts], Accounts | None]]  # None: a violation
+Step = tuple[Fragment, Callable[[Accounts], Accounts | None]]  # the model returns None for a violation
 
 ids = st.integers(1, 6)
 amounts = st.integers(-40, 60)
@@ -87,7 +87,7 @@ transactions = st.lists(st.lists(steps, min_size=1, max_size=5), min_size=1, max
 
 
 def check_images(images: list[Image], before: dict[int, int], accounts: Accounts) -> None:
-    """Each version named was there, none is named twice, and what is written is what the model has."""
+    """Checks that the images name existing versions, each only once, and write the model's rows."""
     named = [(image.old_key[0], image.old_ts) for image in images if image.old_key is not None]
     assert len(set(named)) == len(named)
     assert all(before[key] == ts for key, ts in named)
@@ -97,7 +97,7 @@ def check_images(images: list[Image], before: dict[int, int], accounts: Accounts
 
 
 def check_history(engine: SqliteEngine) -> None:
-    """Intervals are not empty and do not overlap, the current version included."""
+    """Checks that no interval is empty or overlaps another, including that of the current version."""
     ends: dict[int, int] = {}
     current = [[*row, 1 << 62] for row in rows_now(engine)]
     for account, _, _, start, end in sorted(history(engine) + current, key=lambda row: (row[0], row[3])):

@@ -1,4 +1,4 @@
-"""What every SQLite file of a replica does: slots, the sync that outlives the machine, the copy that leaves it."""
+"""Tests what all SQLite stores share: the applied slot, syncing and copying."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def fill(store: SqliteStore, *slots: int) -> None:
 
 
 def notes(path: Path) -> list[int]:
-    """What a program that comes later finds; the write-ahead log beside the file is read too."""
+    """Reads the notes through a new connection, which also sees the write-ahead log."""
     connection = apsw.Connection(str(path))
     try:
         return [at for (at,) in connection.execute("SELECT at FROM note ORDER BY at")]
@@ -45,7 +45,7 @@ def test_slot_and_epoch_are_those_of_the_last_commit(tmp_path: Path) -> None:
     again.close()
 
 
-def test_an_older_epoch_leaves_the_newest_one_standing() -> None:
+def test_an_older_epoch_does_not_replace_the_newest_one() -> None:
     store = SqliteStore(None, TABLE)
     store.begin()
     store.advance(1, 7)
@@ -55,7 +55,7 @@ def test_an_older_epoch_leaves_the_newest_one_standing() -> None:
     store.close()
 
 
-def test_what_sync_confirmed_is_in_the_file_without_its_write_ahead_log(tmp_path: Path) -> None:
+def test_synced_commits_survive_without_the_write_ahead_log(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "s1.db", TABLE)
     fill(store, 1, 2)
     assert store.sync() == 2
@@ -78,7 +78,7 @@ def test_a_sync_that_a_reader_holds_up_confirms_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
-def test_a_copy_is_one_state_whatever_is_committed_after_it(tmp_path: Path, in_memory: bool) -> None:
+def test_later_commits_do_not_change_a_copy(tmp_path: Path, in_memory: bool) -> None:
     store = SqliteStore(None if in_memory else tmp_path / "s1.db", TABLE)
     fill(store, 1, 2)
     copy = store.copy()

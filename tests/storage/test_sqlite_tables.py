@@ -1,4 +1,4 @@
-"""Definitions in the engine: columns that are added, tables that end, snapshots from before, what is on disk."""
+"""Tests DDL in the engine: added columns, dropped tables, earlier snapshots and persistence."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def define(engine: SqliteEngine, ddl: Ddl, at: int) -> None:
 
 
 def attempt(engine: SqliteEngine, ddl: Ddl) -> tuple[str, str]:
-    """(sqlstate, message) of the evaluation, after a check that it left nothing."""
+    """Returns the evaluation's (sqlstate, message), and checks that it changed nothing."""
     before = rows_now(engine)
     evaluation = engine.evaluate([Fragment(0, "", [], [], [], True, ddl=ddl)])
     assert rows_now(engine) == before
@@ -59,7 +59,7 @@ def engine() -> Iterator[SqliteEngine]:
     engine.close()
 
 
-def test_rows_from_before_have_the_default_of_a_column_that_is_added(engine: SqliteEngine) -> None:
+def test_existing_rows_get_the_default_of_an_added_column(engine: SqliteEngine) -> None:
     define(engine, widened(LIMIT, SCORE), 20)
     assert all_rows(engine) == [[10, 1, 100, None, 5, "NaN"], [10, 2, 200, None, 5, "NaN"]]
     images = commits(engine, 30, Fragment(0, "UPDATE t2_1 SET credit = 6 WHERE id = 1", [], [(2, 3)], [], True))
@@ -69,14 +69,14 @@ def test_rows_from_before_have_the_default_of_a_column_that_is_added(engine: Sql
     assert is_sound(engine)
 
 
-def test_a_row_from_before_can_be_deleted_and_change_its_key(engine: SqliteEngine) -> None:
+def test_rows_older_than_a_column_can_be_deleted_and_rekeyed(engine: SqliteEngine) -> None:
     define(engine, widened(LIMIT), 20)
     commits(engine, 30, writes("DELETE FROM t2_1 WHERE id = 1"), writes("UPDATE t2_1 SET id = 7 WHERE id = 2"))
     assert all_rows(engine) == [[30, 7, 200, None, 5]]
     assert is_sound(engine)
 
 
-def test_an_older_snapshot_keeps_its_rows_whatever_columns_came(engine: SqliteEngine) -> None:
+def test_an_older_snapshot_keeps_its_rows_after_columns_are_added(engine: SqliteEngine) -> None:
     commits(engine, 15, writes("UPDATE t2_1 SET balance = 0 WHERE id = 1"))
     define(engine, widened(LIMIT), 20)
     commits(engine, 30, writes("DELETE FROM t2_1"))
@@ -87,7 +87,7 @@ def test_an_older_snapshot_keeps_its_rows_whatever_columns_came(engine: SqliteEn
     assert engine.read(newer, 12).rows == [[1, 100, 5], [2, 200, 5]]
 
 
-def test_a_version_holds_until_the_next_and_reads_all_that_was_before(engine: SqliteEngine) -> None:
+def test_a_version_can_read_any_time_before_the_next_version(engine: SqliteEngine) -> None:
     define(engine, widened(LIMIT), 20)
     assert engine.check_version(2, ACCOUNTS.version, 19)
     assert not engine.check_version(2, ACCOUNTS.version, 20)
@@ -104,7 +104,7 @@ def test_a_version_holds_until_the_next_and_reads_all_that_was_before(engine: Sq
 
 
 @pytest.mark.parametrize(
-    ("ddl", "told"),
+    ("ddl", "error"),
     [
         (widened(LIMIT, SCORE), ("", "")),
         (widened(ColumnDef("b", "INT")), ("", "")),
@@ -125,12 +125,12 @@ def test_a_version_holds_until_the_next_and_reads_all_that_was_before(engine: Sq
         (DropTable(2, 3), ("", "")),
     ],
 )
-def test_an_evaluation_finds_the_rows_that_do_not_fit(engine: SqliteEngine, ddl: Ddl, told: tuple[str, str]) -> None:
-    assert attempt(engine, ddl) == told
+def test_an_evaluation_finds_the_rows_that_do_not_fit(engine: SqliteEngine, ddl: Ddl, error: tuple[str, str]) -> None:
+    assert attempt(engine, ddl) == error
     assert engine.catalog_version == ACCOUNTS.version
 
 
-def test_a_column_without_default_may_be_demanded_of_an_empty_table(engine: SqliteEngine) -> None:
+def test_an_empty_table_accepts_a_not_null_column_without_a_default(engine: SqliteEngine) -> None:
     commits(engine, 15, writes("DELETE FROM t2_1"))
     demanded = widened(ColumnDef("b", "INT", not_null=True))
     assert attempt(engine, demanded) == ("", "")
@@ -141,7 +141,7 @@ def test_a_column_without_default_may_be_demanded_of_an_empty_table(engine: Sqli
     assert is_sound(engine)
 
 
-def test_a_definition_that_was_only_tried_is_unknown_to_the_evaluations_behind_it(tmp_path: Path) -> None:
+def test_a_tried_definition_is_invisible_to_later_evaluations(tmp_path: Path) -> None:
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     spend = [writes("UPDATE t2_1 SET balance = 1 RETURNING *")]
     width = len(engine.evaluate(spend).rows[0].rows[0])
@@ -154,7 +154,7 @@ def test_a_definition_that_was_only_tried_is_unknown_to_the_evaluations_behind_i
     engine.close()
 
 
-def test_a_constraint_that_came_with_a_column_holds_for_what_is_written(engine: SqliteEngine) -> None:
+def test_a_constraint_added_with_a_column_applies_to_later_writes(engine: SqliteEngine) -> None:
     define(engine, widened(LIMIT, checks=(CheckDef("low", '"credit" < 6'),)), 20)
     error = engine.evaluate([writes("UPDATE t2_1 SET credit = 6 WHERE id = 1")]).error
     assert error is not None
@@ -224,7 +224,7 @@ def test_definitions_outlive_the_process(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_reader_of_its_own_connection_sees_a_column_that_came_meanwhile(tmp_path: Path) -> None:
+def test_the_read_connection_sees_a_column_added_meanwhile(tmp_path: Path) -> None:
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     assert rows_at(engine, 12) == [[1, 100, None]]
     define(engine, widened(LIMIT), 20)
@@ -234,10 +234,8 @@ def test_a_reader_of_its_own_connection_sees_a_column_that_came_meanwhile(tmp_pa
     engine.close()
 
 
-def test_a_read_that_has_begun_keeps_its_rows_whatever_is_changed_dropped_and_pruned_meanwhile(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A long one. Who begins later is told that what it wants is too old."""
+def test_a_running_read_keeps_its_rows_despite_ddl_and_pruning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A read that begins afterwards gets SnapshotTooOld."""
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 200))
     commits(engine, 20, writes("UPDATE t2_1 SET balance = 90 WHERE id = 1"))
     view = StoreView(tmp_path / "s1.db")

@@ -1,4 +1,4 @@
-"""A helper's view of a store answers as the store's own engine does: rows, images, errors, whatever was done before."""
+"""A helper's view of a store gives the same rows, images and errors as the store's engine, after any history."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TRANSACTIONS = 25
 
 
 class Beside:
-    """An engine on a file, a view of the same file, and the statements of one drawn table."""
+    """Combines an engine, a view of its file, and a generator of statements for one random table."""
 
     def __init__(self, rng: random.Random, path: Path) -> None:
         self.version = 1
@@ -49,7 +49,7 @@ class Beside:
 
     def both(self, fragments: list[Fragment], earlier: list[Image]) -> Evaluation:
         here, there = self.engine.evaluate(fragments, earlier), self.view.evaluate(fragments, earlier)
-        assert told(there) == told(here), [fragment.sql for fragment in fragments]
+        assert summary(there) == summary(here), [fragment.sql for fragment in fragments]
         return here
 
     def commit(self, images: list[Image]) -> None:
@@ -61,7 +61,7 @@ class Beside:
         self.engine.close()
 
 
-def told(found: Evaluation) -> str:
+def summary(found: Evaluation) -> str:
     if found.error is not None:
         return repr(found.error)
     images = sorted(found.images, key=lambda image: repr((image.old_key, image.row)))
@@ -69,12 +69,12 @@ def told(found: Evaluation) -> str:
 
 
 @pytest.mark.parametrize("seed", range(TABLES))
-def test_it_evaluates_transactions_as_the_engine_does(seed: int, tmp_path: Path) -> None:
+def test_the_view_evaluates_transactions_like_the_engine(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     beside = Beside(rng, tmp_path / "s1.db")
     (rows,) = beside.author.rows()
     beside.commit(beside.both(beside.fragments([rows.sql]), []).images)
-    asked: list[str] = []  # texts are asked again, as programs do: SQLite keeps what it has prepared
+    asked: list[str] = []  # statements are repeated, as in real programs, to exercise SQLite's statement cache
     for _ in range(TRANSACTIONS):
         earlier: list[Image] = []
         for step in beside.author.transactions(2):
@@ -103,7 +103,7 @@ def compare_snapshots(beside: Beside, fragments: list[Fragment]) -> None:
             assert answers[0] == answers[1], fragment.snapshot_sql
 
 
-def test_it_tries_a_new_definition_where_no_row_has_come_yet(tmp_path: Path) -> None:
+def test_the_view_tries_a_definition_on_a_table_without_rows(tmp_path: Path) -> None:
     """The catalog's shard changes a row and tries the definition in one fragment."""
     beside = Beside(random.Random(1), tmp_path / "s0.db")
     beside.engine.begin()
@@ -111,13 +111,13 @@ def test_it_tries_a_new_definition_where_no_row_has_come_yet(tmp_path: Path) -> 
     beside.engine.advance(2, 1)
     beside.engine.commit()
     widening = plan("ALTER TABLE drawn ADD COLUMN more INT", beside).bind(0, [], 1).fragments[0]
-    widening.expect_rows = 0  # the catalog has no row of it here
+    widening.expect_rows = 0  # the catalog has no row for this table here
     assert beside.both([widening], []).error is None
     beside.close()
 
 
-def test_a_transaction_reads_its_own_writes_by_a_text_that_was_asked_before(tmp_path: Path) -> None:
-    """SQLite keeps prepared texts, and one that was prepared before the table in memory was made reads the store's."""
+def test_a_cached_statement_sees_the_transactions_own_writes(tmp_path: Path) -> None:
+    """A statement that SQLite prepared before the in-memory table existed would read the store's table."""
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 200))
     view = StoreView(tmp_path / "s1.db")
     asked = reads("SELECT balance FROM t2_1 ORDER BY id")
@@ -130,7 +130,7 @@ def test_a_transaction_reads_its_own_writes_by_a_text_that_was_asked_before(tmp_
     engine.close()
 
 
-def test_a_store_that_was_written_since_is_seen_as_it_is_now(tmp_path: Path) -> None:
+def test_the_view_sees_later_commits_of_the_store(tmp_path: Path) -> None:
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 200))
     view = StoreView(tmp_path / "s1.db")
     doubled = writes("UPDATE t2_1 SET balance = balance * 2 RETURNING balance")

@@ -1,4 +1,4 @@
-"""The files of a node's stores: which one counts, and what is left when a copy takes its place or breaks off."""
+"""Tests which file is a group's store, and which files remain after a complete or an interrupted copy."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def receive(stores: SqliteStores, group: str, content: bytes, most: int = 1 << 3
 
 @pytest.fixture
 def content(tmp_path: Path) -> bytes:
-    """A store at slot 2, as another replica would send it."""
+    """Returns the bytes of a store at slot 2, as another replica would send them."""
     store = SqliteStore(tmp_path / "elsewhere", TABLE)
     fill(store, 1)
     fill(store, 2)
@@ -49,7 +49,7 @@ def content(tmp_path: Path) -> bytes:
     return content
 
 
-def test_a_copy_takes_the_place_of_a_store_and_the_old_file_goes(tmp_path: Path, content: bytes) -> None:
+def test_a_copy_replaces_the_store_and_the_old_file_is_deleted(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
     stores = opened(directory)
     assert stores.open("s1").applied == 0
@@ -61,7 +61,7 @@ def test_a_copy_takes_the_place_of_a_store_and_the_old_file_goes(tmp_path: Path,
     again.close()
 
 
-def test_an_unfinished_copy_counts_for_nothing(tmp_path: Path, content: bytes) -> None:
+def test_an_unfinished_copy_is_discarded(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
     stores = opened(directory)
     store = stores.open("s1")
@@ -75,9 +75,7 @@ def test_an_unfinished_copy_counts_for_nothing(tmp_path: Path, content: bytes) -
     again.close()
 
 
-def test_after_a_crash_between_the_rename_and_the_end_of_the_old_store_the_new_one_counts(
-    tmp_path: Path, content: bytes
-) -> None:
+def test_the_new_store_is_used_after_a_crash_right_after_the_rename(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
     stores = opened(directory)
     fill(stores.open("s1"), 1)  # type: ignore[arg-type]
@@ -93,7 +91,7 @@ def test_after_a_crash_between_the_rename_and_the_end_of_the_old_store_the_new_o
     stores.close()
 
 
-def test_the_files_of_others_are_left_alone(tmp_path: Path) -> None:
+def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
     directory = tmp_path / "engines"
     directory.mkdir()
     for name in ("notes.txt", "s1.db", "s1.1.db.copy-3", "s2.incoming"):
@@ -102,7 +100,7 @@ def test_the_files_of_others_are_left_alone(tmp_path: Path) -> None:
     assert names(directory) == ["notes.txt", "s1.db"]
 
 
-def test_a_damaged_store_stays_aside_until_a_sound_one_has_come(tmp_path: Path, content: bytes) -> None:
+def test_a_damaged_store_is_kept_until_a_sound_one_arrives(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
     stores = opened(directory)
     fill(stores.open("s1"), 1)  # type: ignore[arg-type]

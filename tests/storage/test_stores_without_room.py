@@ -1,4 +1,4 @@
-"""Files that cannot grow, as on a full disk: a store tells so, keeps what it had, and goes on when there is room."""
+"""On a full disk, a store reports the problem, keeps its data, and continues once there is room."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.storage.test_stores import fill, opened
 
 @contextmanager
 def no_file_grows_over(size: int) -> Iterator[None]:
-    """For this process; the system ends a write in the middle when it gets there."""
+    """Limits this process's file sizes. The system cuts a write short at the limit."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
     try:
@@ -28,7 +28,7 @@ def no_file_grows_over(size: int) -> Iterator[None]:
 
 @contextmanager
 def no_more_files(spare: int) -> Iterator[None]:
-    """This process may open so many more."""
+    """Lets this process open only `spare` more files."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     free = [os.open("/dev/null", os.O_RDONLY) for _ in range(spare)]
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1, before[1]))
@@ -40,7 +40,7 @@ def no_more_files(spare: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_a_store_that_cannot_grow_is_blocked_and_takes_the_same_later(tmp_path: Path) -> None:
+def test_a_store_that_cannot_grow_is_blocked_and_accepts_a_retry(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "s1.db", "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;")
     fill(store, 1)
     with no_file_grows_over((tmp_path / "s1.db-wal").stat().st_size):
@@ -53,7 +53,7 @@ def test_a_store_that_cannot_grow_is_blocked_and_takes_the_same_later(tmp_path: 
     store.close()
 
 
-def test_a_copy_that_has_no_room_is_not_taken_for_whole(tmp_path: Path) -> None:
+def test_an_incoming_copy_fails_on_a_full_disk(tmp_path: Path) -> None:
     incoming = opened(tmp_path).incoming("s1")
     with no_file_grows_over(50_000), pytest.raises(OSError, match="File too large"):
         incoming.write(0, bytes(100_000))

@@ -1,4 +1,4 @@
-"""What is Multi-Paxos' own, beside the contract suite and the scripts."""
+"""Tests the parts of Multi-Paxos that the contract suite and the scripts do not cover."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def records_of(cluster: LogCluster, node: int) -> list[Any]:
     return [decoder.decode(record) for record in cluster.members[node].journal]
 
 
-# -- forms
+# -- formats
 def test_tags_are_unique_and_within_their_range() -> None:
     tags = [kind.__struct_config__.tag for kind in get_args(messages.Message)]
     assert len(set(tags)) == len(tags)
@@ -33,7 +33,7 @@ def test_tags_are_unique_and_within_their_range() -> None:
     assert {kind.__struct_config__.tag for kind in get_args(messages.Record)} == {180, 181, 182, 183, 184, 196}
 
 
-def test_the_next_ballot_is_the_least_own_one_of_a_higher_number() -> None:
+def test_the_next_ballot_is_the_nodes_lowest_with_a_higher_number() -> None:
     for above in (0, next_ballot(0, 3), next_ballot(next_ballot(0, 7), 255)):
         ballot = next_ballot(above, 2)
         assert node_of(ballot) == 2
@@ -47,7 +47,7 @@ def test_members_are_node_numbers(me: int, members: tuple[int, ...]) -> None:
         PaxosReplica(me, founded(*members), [], random.Random(1), Timing(), eager=False)
 
 
-def test_nothing_is_not_proposed() -> None:
+def test_empty_data_cannot_be_proposed() -> None:
     cluster = LogCluster(PaxosReplica, nodes=(1,))
     cluster.elect()
     with pytest.raises(ValueError):
@@ -56,7 +56,7 @@ def test_nothing_is_not_proposed() -> None:
 
 # -- phase 1
 def test_phase_1_reads_ten_thousand_open_slots_page_by_page() -> None:
-    """P17: n2 holds odd slots under 1.2, n3 all under 1.3, which is higher; n2 is lost between its pages."""
+    """P17: n2 holds the odd slots under ballot 1.2, and n3 all slots under 1.3. n2 crashes between two pages."""
     old, new = next_ballot(0, 2), next_ballot(0, 3)
     cluster = LogCluster(PaxosReplica, timing=Timing(max_batch_bytes=20_000), started=False)
     lower = [Entry(slot, old, b"old") for slot in range(1, 10_001, 2)]
@@ -77,8 +77,8 @@ def test_phase_1_reads_ten_thousand_open_slots_page_by_page() -> None:
     assert cluster.members[leader].data == [b"new"] * 10_000
 
 
-def test_two_who_start_at_once_do_not_duel_for_ever() -> None:
-    """P15: the higher ballot wins, or random time-outs part them: a few rounds at most."""
+def test_two_simultaneous_candidates_do_not_duel_forever() -> None:
+    """P15: within a few rounds the higher ballot wins, or random timeouts separate the candidates."""
     for seed in range(20):
         cluster = LogCluster(PaxosReplica, seed=seed, eager=None, started=False)
         cluster.eager = 1
@@ -106,7 +106,7 @@ def test_a_chosen_prefix_shortens_phase_1_after_all_nodes_restart() -> None:
 
 
 # -- the journal
-def test_what_is_chosen_makes_no_sync_of_its_own_while_little_is_unwritten() -> None:
+def test_a_few_chosen_slots_cause_no_extra_sync() -> None:
     cluster = LogCluster(PaxosReplica)
     cluster.elect()
     cluster.propose(1, b"v")
@@ -115,7 +115,7 @@ def test_what_is_chosen_makes_no_sync_of_its_own_while_little_is_unwritten() -> 
         assert not any(set(map(type, effects.records)) == {ChosenRecord} for effects in member.drains)
 
 
-def test_what_is_chosen_is_written_once_a_heartbeat_when_much_is_unwritten() -> None:
+def test_many_chosen_slots_are_recorded_once_at_a_heartbeat() -> None:
     cluster = LogCluster(PaxosReplica)
     cluster.elect()
     cluster.propose_many(1, [b"v%d" % number for number in range(2 * CHOSEN_UNWRITTEN)])
@@ -145,7 +145,7 @@ def test_the_records_rebuild_an_acceptor_exactly() -> None:
             cluster.start(leader)
 
 
-def test_a_learnt_entry_covers_what_was_accepted_there_before() -> None:
+def test_a_learnt_entry_replaces_the_accepted_one() -> None:
     acceptor = Acceptor(
         [AcceptRecord(257, [Entry(1, 257, b"a"), Entry(2, 257, b"b")]), LearntRecord([Entry(1, 513, b"c")])], 1000
     )
@@ -154,8 +154,8 @@ def test_a_learnt_entry_covers_what_was_accepted_there_before() -> None:
     assert acceptor.page(1)[0][1].ballot == 257
 
 
-def test_what_was_appended_is_written_before_what_is_learnt_in_its_place() -> None:
-    """A deposed leader's entry that no drain took yet must not cover the chosen one when the journal is read."""
+def test_an_appended_entry_is_recorded_before_the_learnt_one_that_replaces_it() -> None:
+    """A deposed leader's undrained entry must not overwrite the chosen one when the journal is replayed."""
     acceptor = Acceptor([], 1000)
     acceptor.promise(257)
     acceptor.append(Entry(1, 257, b"own"))
@@ -177,9 +177,9 @@ def test_a_group_of_one_leads_only_when_its_own_promise_is_durable() -> None:
 
 
 # -- members
-def test_who_was_removed_and_leads_asks_a_voter_to_take_over() -> None:
-    """Seed 40259 of ring one: two who were removed, and were not told, led in turn for a moment each, and each time the
-    only voter began to wait anew."""
+def test_a_removed_leader_asks_a_voter_to_take_over() -> None:
+    """In seed 40259 of the random schedules, two nodes that did not know of their removal took turns leading briefly.
+    Each turn restarted the only voter's election timeout."""
     cluster = LogCluster(PaxosReplica, nodes=(1, 2))
     cluster.elect()
     cluster[1].change(without(cluster[1].configuration.members, 2), cluster[1].epoch)
@@ -189,14 +189,14 @@ def test_who_was_removed_and_leads_asks_a_voter_to_take_over() -> None:
     cluster.eager = None
     cluster.restart(1)
     for _ in range(2 * cluster.timing.election_max):
-        cluster.tick(2)  # n1's clock stands still: it does not stand of itself
+        cluster.tick(2)  # n1 gets no ticks, so it never starts an election by itself
         cluster.deliver_all()
     assert cluster.serving(1)
-    assert not cluster[1].handed_over, "nobody wished it"
+    assert not cluster[1].handed_over, "this handover was not deliberate"
 
 
-# -- flow
-def test_a_peer_that_answers_nothing_is_sent_no_more_than_the_bound() -> None:
+# -- flow control
+def test_a_silent_peer_gets_no_more_than_its_window() -> None:
     timing = Timing(max_batch_bytes=1_000, max_inflight_bytes=5_000)
     cluster = LogCluster(PaxosReplica, timing=timing)
     cluster.elect()

@@ -1,4 +1,4 @@
-"""The golden scripts: each must come out as it is written. `REWRITE=1` writes what comes out instead; read the diff."""
+"""Each golden script must produce its recorded output. `REWRITE=1` records the current output; review the diff."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SCRIPTS = sorted((Path(__file__).parents[2] / "scripts" / "paxos").glob("*.txt")
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=[path.stem for path in SCRIPTS])
-def test_a_script_comes_out_as_written(path: Path) -> None:
+def test_a_script_produces_its_recorded_output(path: Path) -> None:
     written = path.read_text()
     comes_out = Transcript().run(written)
     if os.environ.get("REWRITE"):

@@ -1,18 +1,18 @@
-"""The language of the golden scripts in `tests/scripts/paxos/`: commands (`> ...`) and, below each, what came of it.
+"""Runs the golden scripts in `tests/scripts/paxos/`. Each command (`> ...`) is followed by its output.
 
-    > cluster 1 2 3                                the members; nothing runs yet
-    > disk n1 AcceptRecord ballot=1.1 entries=1@1.1=v1      a record that is durable before the start
-    > start [n1 ...]                               build the replicas (all, if none is named) from their disks
-    > elect n1 [with n2 ...]                       n1's time-out ends; messages flow among the named nodes only
-    > ask n1                                       n1's time-out ends, nothing is delivered
+    > cluster 1 2 3                                names the members, and starts nothing
+    > disk n1 AcceptRecord ballot=1.1 entries=1@1.1=v1      makes a record durable before the start
+    > start [n1 ...]                               builds these replicas, or all, from their disks
+    > elect n1 [with n2 ...]                       ends n1's timeout, and delivers among the named nodes only
+    > ask n1                                       ends n1's timeout, and delivers nothing
     > propose n1 v1 [v2 ...] | confirm n1 7 | tick n1 [5] | transfer n1 n2 | lost n2 n1
-    > deliver [n1->n2] [Type]                      all such messages, and what comes of them, in order
-    > one / last / again / drop [n1->n2] [Type]    one: the first such; last: the newest; again: and it stays; drop: all
-    > inject n1->n2 Accept ballot=3.1 chosen=0 entries=1@3.1=v1       a message from nowhere
-    > hold n1 | sync n1 | crash n1 | show n1       a disk that waits; its sync; loses what was not durable
-    > store n1 | compact n1 4 | copy n1->n3        what it applied is durable; the log lets go; n3 takes over the store
+    > deliver [n1->n2] [Type]                      delivers all matching messages in order, including new ones
+    > one / last / again / drop [n1->n2] [Type]    delivers the first / the newest / a duplicate, or drops all
+    > inject n1->n2 Accept ballot=3.1 chosen=0 entries=1@3.1=v1       delivers a handmade message
+    > hold n1 | sync n1 | crash n1 | show n1       stalls the disk | syncs it | loses unsynced state | prints the state
+    > store n1 | compact n1 4 | copy n1->n3        syncs the store | compacts the log | installs n1's store on n3
 
-A ballot is number.node, an entry slot@epoch=data, a proposal ballot>entry. `->` leaves at once, `=>` with the disk.
+A ballot is number.node, an entry slot@epoch=data, a proposal ballot>entry. `->` is sent at once, `=>` after the sync.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from nodes.core.replicated_log import LogEffects, NotLeader, Timing
 from tests.contract.log_cluster import Envelope, LogCluster
 
 BALLOTS = ("ballot", "promised")
-HIDDEN = ("attempt", "clock_ms")  # chance and time
+HIDDEN = ("attempt", "clock_ms")  # these fields depend on chance and time
 
 
 def show_ballot(ballot: int) -> str:
@@ -73,7 +73,7 @@ def show(message: Any) -> str:
 
 
 def read(words: list[str]) -> Any:
-    """The inverse of `show`."""
+    """Parses the output of `show`."""
     values: dict[str, Any] = {}
     for word in words[1:]:
         name, _, text = word.partition("=")
@@ -91,14 +91,14 @@ def read(words: list[str]) -> Any:
 
 
 class Transcript:
-    """Runs one script; `lines` is what came of the last command."""
+    """Runs one script. `lines` holds the output of the last command."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
         self.cluster: LogCluster
 
     def run(self, script: str) -> str:
-        """The script with its output as it is now."""
+        """Returns the script with its current output."""
         out: list[str] = []
         for line in script.splitlines():
             if line.startswith("> "):
@@ -111,7 +111,7 @@ class Transcript:
                 out.append(line)
         return "\n".join(out).rstrip() + "\n"
 
-    # -- making
+    # -- setup
     def do_cluster(self, *members: str) -> None:
         nodes = tuple(map(int, members))
         self.cluster = LogCluster(PaxosReplica, nodes, timing=Timing(max_batch_bytes=80), eager=None, started=False)
@@ -150,7 +150,7 @@ class Transcript:
         names = [f"n{peer}" for peer in self.cluster[number(node)].laggards()]
         self.lines.append(f"{node} has laggards {' '.join(names)}" if names else f"{node} has no laggards")
 
-    # -- asking
+    # -- requests
     def do_propose(self, node: str, *values: str) -> None:
         try:
             self.cluster.propose_many(number(node), [value.encode() for value in values])
@@ -226,7 +226,7 @@ class Transcript:
         self.cluster.queue.append(Envelope(sender, to, read(list(message))))
         self.cluster.deliver(-1)
 
-    # -- what is told
+    # -- output
     def do_show(self, node: str) -> None:
         core = self.cluster[number(node)]
         role = "leads" if core.leads else f"follows n{core.leader}" if core.leader else "has no leader"

@@ -1,7 +1,7 @@
-"""A few Raft replicas in one process, with a network and disks that do exactly what a test says.
+"""Runs a few Raft replicas in one process, with a network and disks that the test controls.
 
-Nothing happens by itself: a test ticks, drains, syncs and delivers. Every message and record goes through its wire
-form. `Invariants` looks on after each step.
+Nothing happens until the test ticks, drains, syncs or delivers. Every message and record is encoded and decoded.
+`Invariants` checks each step.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Link = tuple[int, int]
 
 
 class Batch:
-    """What one drain gave that the disk does not hold yet, and what waits for that."""
+    """Holds the unsynced records of one drain, and the promises that wait for them."""
 
     def __init__(self, effects: LogEffects) -> None:
         self.mark = effects.mark
@@ -36,7 +36,7 @@ class Batch:
 
 
 class Node:
-    """One process: its replica, disk, batches not yet synced, and what its state machine was given."""
+    """Holds one process's replica, disk, unsynced batches and delivered entries."""
 
     def __init__(self, name: int, replica: RaftReplica) -> None:
         self.name = name
@@ -44,14 +44,14 @@ class Node:
         self.disk = Disk()
         self.unsynced: deque[Batch] = deque()
         self.delivered: list[Entry] = []
-        self.stored = 0  # so many of them are in the store, durably
-        self.asked: list[int] = []  # Tokens of reads, of this life of the process.
+        self.stored = 0  # This many delivered entries are durable in the store.
+        self.asked: list[int] = []  # These read tokens were requested since the last start.
         self.reads: list[tuple[int, bool]] = []
         self.is_up = True
 
 
 class Cluster:
-    """Nodes 1..n, all of them members of one group."""
+    """The nodes 1..n form one group."""
 
     def __init__(self, size: int, timing: Timing | None = None, seed: int = 1, eager: int = 0) -> None:
         self.timing = timing or Timing()
@@ -67,7 +67,7 @@ class Cluster:
         rng = random.Random(self.random.getrandbits(32))
         return RaftReplica(name, founded(*self.members), records, rng, self.timing, eager, applied)
 
-    # -- one thing happens
+    # -- single steps
     def tick(self, name: int) -> None:
         self.clocks[name] += 50
         node = self.nodes[name]
@@ -80,8 +80,8 @@ class Cluster:
         expects = node.replica.needs_drain()
         effects = node.replica.drain()
         gave = effects.records or effects.sends or effects.promises or effects.entries or effects.reads
-        assert expects or not gave, "needs_drain foretells what drain returns"
-        assert not node.replica.needs_drain(), "one drain takes all"
+        assert expects or not gave, "needs_drain must predict whether drain returns effects"
+        assert not node.replica.needs_drain(), "one drain must return all effects"
         assert bool(effects.mark) == bool(effects.records)
         self._send(node, effects.sends)
         if effects.mark:
@@ -96,7 +96,7 @@ class Cluster:
         return effects
 
     def sync(self, name: int, batches: int = 1 << 30) -> bool:
-        """The disk of `name` takes the next batches, together; was there anything to do?"""
+        """Syncs the node's next batches together, and returns whether there were any."""
         node = self.nodes[name]
         done = [node.unsynced.popleft() for _ in range(min(batches, len(node.unsynced)))]
         for batch in done:
@@ -109,7 +109,7 @@ class Cluster:
         return bool(done)
 
     def deliver(self, sender: int, receiver: int, position: int = 0, keep: bool = False) -> Any:
-        """Hand over the message at `position` of a link; `keep`: it will come again. Returns it."""
+        """Delivers and returns the message at `position` of a link. With `keep`, a duplicate stays queued."""
         link = self.links[sender, receiver]
         frame = link[position]
         if not keep:
@@ -119,7 +119,7 @@ class Cluster:
         return message
 
     def hand(self, sender: int, receiver: int, message: Any) -> None:
-        """`receiver` gets a message, wherever it came from."""
+        """Delivers a message that need not come from a link."""
         node = self.nodes[receiver]
         if node.is_up:
             node.replica.receive(sender, message)
@@ -132,7 +132,7 @@ class Cluster:
                 self.links.setdefault((node.name, to), deque()).append(_encoder.encode(message))
 
     def crash(self, name: int, survives: int = 0) -> None:
-        """What was not synced is gone, but for the first `survives` batches: those reached the disk untold."""
+        """Loses the unsynced batches, except the first `survives`, which reached the disk unconfirmed."""
         node = self.nodes[name]
         for _ in range(min(survives, len(node.unsynced))):
             node.disk.write(node.unsynced.popleft().records)
@@ -148,11 +148,11 @@ class Cluster:
 
     # -- the store
     def store(self, name: int) -> None:
-        """What was delivered is durable in the node's store."""
+        """Makes the delivered entries durable in the node's store."""
         self.nodes[name].stored = len(self.nodes[name].delivered)
 
     def install(self, name: int, slot: int, epoch: int) -> bool:
-        """A store up to `slot`, of the leader of `epoch`; False if the node has more, and nothing happens."""
+        """Installs a store up to `slot` from the leader of `epoch`. Returns False if the node does not need it."""
         node = self.nodes[name]
         if slot <= len(node.delivered) or node.replica.leads:
             return False
@@ -162,7 +162,7 @@ class Cluster:
         self.invariants.on_step(node)
         return True
 
-    # -- what is asked
+    # -- requests
     def propose(self, name: int, data: bytes) -> int:
         replica = self.nodes[name].replica
         slot = replica.propose(data, replica.epoch)
@@ -174,13 +174,13 @@ class Cluster:
         self.nodes[name].asked.append(token)
         self.nodes[name].replica.confirm(token)
 
-    # -- many things happen
+    # -- sequences of steps
     def pending(self) -> list[Link]:
-        """The links with messages on them, in a fixed order."""
+        """Returns the links that have messages, in a fixed order."""
         return sorted(link for link, messages in self.links.items() if messages)
 
     def work(self, names: list[int]) -> bool:
-        """Drain and sync every one of these nodes that needs it; did any?"""
+        """Drains and syncs these nodes, and returns whether any had work."""
         busy = False
         for name in names:
             node = self.nodes[name]
@@ -192,7 +192,7 @@ class Cluster:
         return busy
 
     def settle(self, only: list[int] | None = None) -> list[tuple[int, int, Any]]:
-        """Drain, sync and deliver (among `only` these nodes) until nothing moves; returns what was delivered."""
+        """Drains, syncs and delivers until the nodes (or `only` these) are idle. Returns the delivered messages."""
         names = only or list(self.members)
         delivered: list[tuple[int, int, Any]] = []
         for _ in range(10_000):
@@ -203,17 +203,17 @@ class Cluster:
                     delivered.append((*link, self.deliver(*link)))
             if not busy:
                 return delivered
-        raise AssertionError("the cluster comes to rest when nothing is asked of it")
+        raise AssertionError("the cluster does not become idle")
 
     def run(self, ticks: int) -> None:
-        """Let time pass for everybody, with a network and disks that are fast and faultless but for the cuts."""
+        """Ticks all nodes. Network and disks are instant and reliable, except for cut links."""
         for _ in range(ticks):
             for name in self.members:
                 self.tick(name)
             self.settle()
 
     def leader(self) -> Node | None:
-        """The leader of the highest term, if one is up."""
+        """Returns the running leader with the highest term, if there is one."""
         leaders = [node for node in self.nodes.values() if node.is_up and node.replica.leads]
         return max(leaders, key=lambda node: node.replica.epoch, default=None)
 

@@ -1,9 +1,6 @@
-"""What must hold after every step of every Raft test, whatever the network and the disks did.
+"""Checks Raft's invariants after every step of every test (docs/architecture/14-invariants.md).
 
-It watches a `Cluster` from outside and knows more than any node: everything ever delivered, every leader there was,
-what each disk holds.
-
-See docs/architecture/14-invariants.md.
+The checker watches a `Cluster` from outside, so it knows all delivered entries, all past leaders and all disks.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Disk:
-    """The durable records of one node and, beside them, what they amount to: a dumb twin of the replica's own log."""
+    """Holds a node's durable records, and a simple reference model of the log that they describe."""
 
     def __init__(self) -> None:
         self.records: list[Any] = []
@@ -30,7 +27,7 @@ class Disk:
             self.records.append(record)
             if isinstance(record, HardState):
                 assert record.term >= self.term, "a journal's terms never fall"
-                assert record.term > self.term or self.vote in (0, record.vote), "one vote a term"
+                assert record.term > self.term or self.vote in (0, record.vote), "a node votes only once in a term"
                 self.term, self.vote = record.term, record.vote
             elif isinstance(record, Compacted):
                 del self.log[record.slot if record.emptied else len(self.log) :]
@@ -40,22 +37,22 @@ class Disk:
                 assert [entry.slot for entry in self.log] == list(range(1, len(self.log) + 1))
 
     def take_over(self, store: list[Entry]) -> None:
-        """A store holds durably what the log held, whatever else stood there."""
+        """Treats the entries of an installed store as durable, in place of any conflicting ones."""
         follows = self.log[: len(store)] == store
         self.log = self.log if follows else [*store, *self.log[len(store) :]]
 
 
 class Invariants:
-    """The judge of one history."""
+    """Checks one history."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.chosen: list[Entry] = []  # As delivered anywhere, in slot order.
+        self.chosen: list[Entry] = []  # These entries were delivered on some node, in slot order.
         self.leaders: dict[int, int] = {}  # term -> node
         self.terms: dict[int, int] = {}  # node -> highest term seen there since it was built
         self.commits: dict[int, int] = {}
-        self.has_stage_messages = False  # Did the test speak for nodes that are not there?
-        self.known_chosen = 0  # The highest commit index any node ever had.
+        self.has_stage_messages = False  # This is set once the test has injected a handmade message.
+        self.known_chosen = 0  # This is the highest commit index that any node ever had.
         self.asked: dict[int, int] = {}  # token -> known_chosen when it was asked for
 
     def on_restart(self, node: Node) -> None:
@@ -64,7 +61,7 @@ class Invariants:
         self.commits[node.name] = node.stored
 
     def on_step(self, node: Node) -> None:
-        """After anything happened to one node."""
+        """Checks a node after any event."""
         replica = node.replica
         assert replica.epoch >= self.terms.get(node.name, 0), "terms rise"
         assert replica.chosen_slot >= self.commits.get(node.name, 0), "the commit index rises"
@@ -86,7 +83,7 @@ class Invariants:
     def on_delivered(self, node: Node, entries: list[Entry]) -> None:
         for entry in entries:
             assert entry.slot == len(node.delivered) + 1, "entries come in slot order without gaps"
-            assert node.disk.log[entry.slot - 1] == entry, "what is delivered is durable here"
+            assert node.disk.log[entry.slot - 1] == entry, "a delivered entry is durable here"
             if entry.slot <= len(self.chosen):
                 assert self.chosen[entry.slot - 1] == entry, "no two replicas deliver different entries at a slot"
             else:
@@ -98,7 +95,7 @@ class Invariants:
     def _check_majority(self, entry: Entry) -> None:
         holders = [peer for peer in self.cluster.nodes.values() if entry in peer.disk.log]
         is_on_majority = len(holders) * 2 > len(self.cluster.nodes)
-        assert is_on_majority or self.has_stage_messages, "what is chosen is durable on a majority"
+        assert is_on_majority or self.has_stage_messages, "a chosen entry is durable on a majority"
 
     def on_asked(self, token: int) -> None:
         self.asked[token] = self.known_chosen
@@ -109,14 +106,14 @@ class Invariants:
             assert len(node.delivered) >= known, "a confirmed read sees all that was chosen before it was asked for"
 
     def on_sent(self, node: Node, to: int, message: Any) -> None:
-        """A message is about to leave: is what it promises on the disk?"""
+        """Checks that everything that a message promises is on disk before it is sent."""
         disk = node.disk
         match message:
             case Vote(term, True):
                 assert disk.term > term or (disk.term, disk.vote) == (term, to), "a vote is durable before it is sent"
             case RequestVote(term):
-                assert disk.term > term or (disk.term, disk.vote) == (term, node.name), "as is the own vote"
+                assert disk.term > term or (disk.term, disk.vote) == (term, node.name), "the self-vote is durable first"
             case Appended(term, slot) if disk.term == term and node.replica.epoch == term:
                 assert len(disk.log) >= slot, "an acknowledged entry is durable"
             case Appended(term) | HeartbeatReply(term):
-                assert disk.term >= term, "who answers in a term will not forget it"
+                assert disk.term >= term, "a term is durable before a node answers in it"

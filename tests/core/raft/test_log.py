@@ -1,4 +1,4 @@
-"""The log's arithmetic against a dumb twin, and what the journal's marks mean for it."""
+"""Compares the log's arithmetic with a simple model, and tests how journal marks make slots durable."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def log_of(epochs: list[int]) -> RaftLog:
     return log
 
 
-def test_what_was_cut_counts_for_the_highest_slot_in_this_life_and_the_next() -> None:
+def test_truncated_entries_count_for_the_highest_slot_even_after_a_restart() -> None:
     log = log_of([1] * 9)
     log.extend(entries_of([1, 1], first=10))
     log.truncate(5)
@@ -59,7 +59,7 @@ def test_a_batch_is_the_longest_that_fits_but_never_empty(epochs: list[int], dat
 
 @quick
 @given(st.lists(st.tuples(st.sampled_from(["append", "cut", "record", "sync"]), st.integers(0, 5)), max_size=40))
-def test_durable_is_what_a_replay_of_the_synced_records_would_give(steps: list[tuple[str, int]]) -> None:
+def test_the_durable_slots_match_a_replay_of_the_synced_records(steps: list[tuple[str, int]]) -> None:
     log, synced = RaftLog(), 0
     written: list[LogSuffix] = []
     epoch = 1
@@ -67,7 +67,7 @@ def test_durable_is_what_a_replay_of_the_synced_records_would_give(steps: list[t
         if step == "append":
             log.append(Entry(log.last_slot + 1, epoch, b""))
         elif step == "cut" and log.last_slot > number:
-            epoch += 1  # What replaces an entry is always of a later term.
+            epoch += 1  # A replacing entry always has a later term.
             log.truncate(log.last_slot - number)
             log.append(Entry(log.last_slot + 1, epoch, b""))
         elif step == "record" and log.unrecorded_slot <= log.last_slot:
@@ -84,7 +84,7 @@ def test_durable_is_what_a_replay_of_the_synced_records_would_give(steps: list[t
             assert log.durable_slot == log.unrecorded_slot - 1
 
 
-def test_a_slot_that_was_cut_is_durable_only_with_the_mark_of_its_new_entry() -> None:
+def test_a_truncated_slot_is_durable_only_with_the_mark_of_its_new_entry() -> None:
     log = log_of([1])
     log.extend(entries_of([2, 2, 2], first=2))
     log.take_unrecorded(1)
@@ -108,7 +108,7 @@ def test_a_record_replaces_everything_from_its_first_slot_on() -> None:
     [[], entries_of([1], first=4), [Entry(2, 1, b""), Entry(4, 1, b"")], [Entry(3, 2, b""), Entry(4, 1, b"")]],
     ids=["empty", "a gap before it", "a gap inside", "epochs fall"],
 )
-def test_a_record_that_no_replica_wrote_is_refused(entries: list[Entry]) -> None:
+def test_an_inconsistent_record_is_refused(entries: list[Entry]) -> None:
     log = log_of([1, 1])
     with pytest.raises(Corrupt):
         log.replay(LogSuffix(entries))

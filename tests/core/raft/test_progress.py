@@ -1,4 +1,4 @@
-"""What a leader believes of a follower, step by step."""
+"""Tests how a leader tracks a follower's log."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_the_match_never_goes_back() -> None:
     assert progress.next_slot == 6
 
 
-def test_refusals_of_places_no_longer_asked_about_are_stale() -> None:
+def test_refusals_of_messages_that_are_no_longer_outstanding_are_stale() -> None:
     progress = replicating()
     progress.sent(7, 10, now=1)
     progress.sent(9, 10, now=1)

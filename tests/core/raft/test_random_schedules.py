@@ -1,6 +1,6 @@
-"""Random schedules: messages lost, repeated, reordered and late, disks slow, nodes crashing; then everything heals.
+"""Runs Raft through lost, duplicated, reordered and late messages, slow disks and crashes, and then heals it.
 
-A failing seed is named in the failure; `Schedule(seed)` replays it.
+A failure names its seed, and `Schedule(seed)` replays it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FAST = Timing(heartbeat=1, election_min=4, election_max=8, retransmit=2, max_bat
 
 
 class Schedule:
-    """One seed, one history."""
+    """The seed determines the whole history."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -82,7 +82,7 @@ class Schedule:
             self.cluster.tick(name)
 
     def asked(self) -> int | None:
-        """Whom clients ask: mostly somebody who believes it leads, rightly or not."""
+        """Picks the node that a client asks, which is usually one that believes that it leads."""
         leading = [name for name, node in self.cluster.nodes.items() if node.is_up and node.replica.leads]
         return self.random.choice(leading) if leading and self.random.random() < 0.9 else self.any_up()
 
@@ -114,12 +114,12 @@ class Schedule:
                 return
 
     def cut(self) -> None:
-        """One node is cut off, or only its words, or only its ears."""
+        """Cuts a node's outgoing links, its incoming links, or both."""
         lost = self.asked() or self.cluster.members[0]
-        how = self.random.choice(["both", "words", "ears"])
+        how = self.random.choice(["both", "outgoing", "incoming"])
         for peer in self.cluster.members:
-            self.cluster.cut[lost, peer] = how != "ears"
-            self.cluster.cut[peer, lost] = how != "words"
+            self.cluster.cut[lost, peer] = how != "incoming"
+            self.cluster.cut[peer, lost] = how != "outgoing"
 
     def heal(self) -> None:
         self.cluster.cut.clear()
@@ -129,14 +129,14 @@ class Schedule:
             self.cluster.nodes[name].replica.transfer(self.random.choice([None, *self.cluster.members]))
 
     def lose_peer(self) -> None:
-        """A connection breaks: what was on it is gone, and the receiving end notices."""
+        """Breaks a connection. Its messages are lost, and the receiver notices."""
         name, peer = self.any_up(), self.random.choice(self.cluster.members)
         if name is not None:
             self.cluster.links[peer, name] = deque()
             self.cluster.nodes[name].replica.on_peer_lost(peer)
 
     def heal_and_converge(self) -> None:
-        """Afterwards everybody comes back, agrees, and takes a new entry."""
+        """Heals all faults, and checks that all nodes agree and accept a new entry."""
         cluster = self.cluster
         self.heal()
         for name, node in cluster.nodes.items():
@@ -152,7 +152,7 @@ class Schedule:
         assert cluster.invariants.chosen[-1].data == b"last"
         for node in cluster.nodes.values():
             assert node.delivered == cluster.invariants.chosen
-            assert sorted(token for token, _ in node.reads) == sorted(node.asked), "every read is told once"
+            assert sorted(token for token, _ in node.reads) == sorted(node.asked), "every read is answered once"
 
 
 @pytest.mark.parametrize("first", range(0, 120, SEEDS_A_TEST))

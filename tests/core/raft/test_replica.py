@@ -1,4 +1,4 @@
-"""What the golden scripts do not show: refusals, byte bounds, clocks, time-outs, wire forms."""
+"""Tests what the golden scripts leave out: refusals, size limits, clocks, timeouts and wire formats."""
 
 from __future__ import annotations
 
@@ -30,9 +30,8 @@ def build(records: list[Any]) -> RaftReplica:
 
 
 @pytest.mark.parametrize(("old", "new"), [(3, 5), (4, 2)])
-def test_a_cut_that_a_store_overtakes_is_not_forgotten(old: int, new: int) -> None:
-    """Between two drains a leader replaces 61..100 by 61..80, and a store as of slot 80 comes in: what was cut must
-    not be there again after a restart."""
+def test_a_truncation_just_before_a_store_is_installed_survives_a_restart(old: int, new: int) -> None:
+    """Between two drains, a leader replaces 61..100 with 61..80, and a store as of slot 80 arrives."""
     replica, disk = build([]), []
 
     def drain() -> None:
@@ -80,7 +79,7 @@ def test_all_proposals_between_two_drains_are_one_record_and_one_message_for_all
     assert len(appends[0].entries) == 50
 
 
-def test_messages_and_what_is_in_flight_are_bounded_in_bytes() -> None:
+def test_messages_and_bytes_in_flight_are_limited() -> None:
     cluster = led_by_n1(2, Timing(max_batch_bytes=10, max_inflight_bytes=25))
     for _ in range(9):
         cluster.propose(1, b"abcd")
@@ -91,7 +90,7 @@ def test_messages_and_what_is_in_flight_are_bounded_in_bytes() -> None:
     assert cluster.nodes[1].replica.progress()[2] == cluster.nodes[1].replica.last_slot
 
 
-def test_a_restarted_peer_of_a_long_log_catches_up() -> None:
+def test_a_restarted_peer_catches_up_with_a_long_log() -> None:
     cluster = led_by_n1(3, Timing(max_batch_bytes=100, max_inflight_bytes=300))
     cluster.crash(3)
     for _ in range(100):
@@ -112,7 +111,7 @@ def test_the_majority_clock_is_a_time_that_two_of_three_have_reached() -> None:
     assert 5_000 <= cluster.nodes[1].replica.majority_clock_ms <= cluster.clocks[2]
 
 
-def test_a_clock_that_is_set_back_takes_nothing_back() -> None:
+def test_setting_clocks_back_does_not_lower_the_majority_clock() -> None:
     cluster = led_by_n1()
     before = cluster.nodes[1].replica.majority_clock_ms
     cluster.clocks = {1: 99_999, 2: 0, 3: 0}
@@ -135,7 +134,7 @@ def test_only_a_leader_reports_progress() -> None:
     assert cluster.nodes[2].replica.progress() == {}
 
 
-def test_messages_of_other_protocols_are_nothing() -> None:
+def test_messages_of_other_protocols_are_ignored() -> None:
     cluster = led_by_n1()
     replica = cluster.nodes[2].replica
     replica.receive(1, "not a message of Raft")
@@ -166,7 +165,7 @@ def test_a_malformed_append_changes_nothing(entries: list[Entry]) -> None:
     ],
     ids=["terms fall", "an entry of a later term", "a gap", "another kind"],
 )
-def test_a_journal_that_no_replica_wrote_is_corrupt(records: list[Any]) -> None:
+def test_an_inconsistent_journal_is_corrupt(records: list[Any]) -> None:
     with pytest.raises(Corrupt):
         build(records)
 
@@ -176,7 +175,7 @@ def test_tags_lie_in_the_ranges_of_raft_and_are_unique() -> None:
     of_records = [kind.__struct_config__.tag for kind in get_args(Record)]
     assert len(set(of_messages + of_records)) == len(of_messages) + len(of_records)
     assert all(100 <= tag <= 129 for tag in of_messages)
-    assert all(130 <= tag <= 149 or tag == 196 for tag in of_records)  # that of who joins is one of all protocols
+    assert all(130 <= tag <= 149 or tag == 196 for tag in of_records)  # both protocols share Joined (196)
 
 
 def test_a_leader_that_loses_a_connection_goes_on_leading_and_asks_that_peer_again() -> None:
@@ -187,7 +186,7 @@ def test_a_leader_that_loses_a_connection_goes_on_leading_and_asks_that_peer_aga
     assert [(to, type(message)) for to, message in cluster.drain(1).sends] == [(2, Append)]
 
 
-def test_the_votes_of_others_do_not_elect_who_has_not_voted_for_itself_durably() -> None:
+def test_a_candidate_does_not_lead_before_its_own_vote_is_durable() -> None:
     cluster = Cluster(3)
     replica = cluster.nodes[1].replica
     replica.stand(transfer=False)
@@ -206,7 +205,7 @@ def test_reads_at_a_follower_fail_at_once() -> None:
     assert cluster.drain(2).reads == [(7, False)]
 
 
-def test_of_two_nodes_that_lose_the_leader_together_one_wins_at_the_first_try() -> None:
+def test_simultaneous_candidates_do_not_split_the_vote() -> None:
     cluster = led_by_n1()
     cluster.crash(1)
     for name in (2, 3):

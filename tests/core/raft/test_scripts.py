@@ -1,4 +1,4 @@
-"""Every golden script under tests/scripts/raft reads as it plays. REWRITE_SCRIPTS=1 writes down what plays now."""
+"""Each script in tests/scripts/raft must produce its recorded output. REWRITE_SCRIPTS=1 records the current one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SCRIPTS = sorted((Path(__file__).parents[2] / "scripts" / "raft").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script_reads_as_it_plays(path: Path) -> None:
+def test_a_script_produces_its_recorded_output(path: Path) -> None:
     script = path.read_text()
     played = play(script)
     if os.environ.get("REWRITE_SCRIPTS"):

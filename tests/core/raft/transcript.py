@@ -1,26 +1,25 @@
-"""Golden scripts: files that read as transcripts of the protocol, one behaviour a file.
+"""Runs Raft's golden scripts. Each file shows one behaviour as a transcript of the protocol.
 
-A script is text with commands, each on a line of its own after `> `; the lines that follow are what it printed. All
-other lines directly at the top, or after a blank line, starting with `#`, are comments. `play` runs the commands and
-returns the script with what they print now, so a script holds if playing it changes nothing.
+A command is a line that starts with `> `, and its output follows it. Lines that start with `#` are comments. `play`
+returns the script with its current output, so a script passes if playing it changes nothing.
 
-    > nodes 3                       three new nodes n1 n2 n3 (first of all)
-    > log n2 term=5 vote=n1 1 1 4   n2 restarts from a journal: entries of terms 1 1 4 in slots 1 2 3
-    > campaign n1                   its election time-out passes (drawn by lot otherwise)
-    > lost n2 n1                    n2 is told that its connection to n1 broke
-    > tick n1 [3] | tick all [3]    ticks, and nothing else
-    > run [3]                       ticks for all, then settle, each time; prints what changed of roles and terms
-    > settle [n1 n2]                drain, sync, deliver until nothing moves (among these); prints nothing
-    > trace [n1 n2]                 the same; prints each message as it arrives, but for heartbeats
-    > drain n1 | sync n1 [1]        one drain; the disk takes all batches, or so many
-    > deliver n1 n2 [1] | drop ...  what is on the link from n1 to n2, all of it or so much
-    > send n1 n2 append term=3 prev=2/1 entries=3/2,4/3 commit=2       a message made by hand, handed over at once
-    > cut n1 | cut n1 n2 | heal     cut off altogether; the one direction; everything
-    > crash n1 | restart n1         what was not synced is gone; back from the disk
-    > store n1 | compact n1 4       what was applied is durable in the store; the log lets go up to slot 4
-    > install n3 4 n1 | laggards n1 n3 takes over n1's store as of slot 4; who needs one
+    > nodes 3                       creates n1, n2 and n3 (always the first command)
+    > log n2 term=5 vote=n1 1 1 4   restarts n2 from a journal with entries of the terms 1 1 4 in the slots 1 2 3
+    > campaign n1                   ends n1's election timeout, which is otherwise random
+    > lost n2 n1                    reports to n2 that its connection to n1 broke
+    > tick n1 [3] | tick all [3]    only ticks
+    > run [3]                       ticks all nodes and settles, each time; prints changes of roles and terms
+    > settle [n1 n2]                drains, syncs and delivers until these nodes, or all, are idle; prints nothing
+    > trace [n1 n2]                 does the same, and prints each arriving message except heartbeats
+    > drain n1 | sync n1 [1]        drains once | syncs all batches, or this many
+    > deliver n1 n2 [1] | drop ...  delivers or drops all messages from n1 to n2, or this many
+    > send n1 n2 append term=3 prev=2/1 entries=3/2,4/3 commit=2       delivers a handmade message at once
+    > cut n1 | cut n1 n2 | heal     isolates n1 | cuts one direction | restores all links
+    > crash n1 | restart n1         loses unsynced state | restarts from the disk
+    > store n1 | compact n1 4       syncs the store | compacts the log up to slot 4
+    > install n3 4 n1 | laggards n1 installs n1's store as of slot 4 on n3 | prints the peers that need a store
     > propose n1 x y | confirm n1 7 | transfer n1 [n2]
-    > show [n1 ..] | log n1         where they stand
+    > show [n1 ..] | log n1         prints the nodes' states | prints n1's entries
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from tests.core.raft.cluster import Cluster, Node
 
 
 def play(script: str) -> str:
-    """The script as it would read if what its commands print now were written down."""
+    """Returns the script with the current output of its commands."""
     stage = Stage()
     lines: list[str] = []
     printed = False
@@ -64,7 +63,7 @@ def show_entries(entries: Iterable[Entry]) -> str:
 
 
 def show_message(message: Any) -> str:
-    """`Append term=2 prev=3/1 entries=4/2:x commit=3`"""
+    """Formats a message like `Append term=2 prev=3/1 entries=4/2:x commit=3`."""
     fields = {name: getattr(message, name) for name in message.__struct_fields__}
     if "prev_slot" in fields and "prev_epoch" in fields:
         fields["prev"] = f"{fields.pop('prev_slot')}/{fields.pop('prev_epoch')}"
@@ -112,7 +111,7 @@ def parse_entries(words: str) -> list[Entry]:
 
 
 def parse_message(kind: str, words: list[str]) -> Any:
-    """The inverse of `show_message`; the name of the message may be in lower case."""
+    """Parses the output of `show_message`. The message's name may be in lower case."""
     fields: dict[str, Any] = {}
     for word in words:
         name, value = word.split("=")
@@ -130,13 +129,13 @@ def parse_message(kind: str, words: list[str]) -> Any:
 
 
 class Stage:
-    """The cluster of one script."""
+    """Runs the commands of one script on its own cluster."""
 
     def __init__(self) -> None:
         self.cluster = Cluster(1)
 
     def do(self, command: str) -> list[str]:
-        """Run one command; the lines it prints."""
+        """Runs one command and returns its output."""
         name, *words = command.split()
         action: Callable[[list[str]], list[str] | None] = getattr(self, f"do_{name}")
         return action(words) or []

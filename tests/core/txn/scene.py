@@ -1,4 +1,4 @@
-"""The surroundings of one state machine, by hand: what it proposes is kept until the test applies it."""
+"""Provides a fake host for one state machine. Proposed entries wait until the test applies them."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from tests.storage.bank import ROWS_AT, opened
 
 CLUSTER = b"cluster"
 GATEWAY_NODE = 7
-TERM = (1 << 32) + 1  # of the first opening by a leader of epoch 1
+TERM = (1 << 32) + 1  # the term of the first opening by a leader of epoch 1
 T = TypeVar("T")
 
 
 class FakeHost:
-    """A Host that only remembers. `answer_*` let the surroundings answer, oldest question first."""
+    """Records all calls. The `answer_*` methods answer the oldest open request."""
 
     def __init__(self, group: str, node: int = 1) -> None:
         self.group, self.node = group, node
@@ -73,7 +73,7 @@ class FakeHost:
         self.jobs.append(run)
 
     def work(self, work: Work, user: int, timeout_ms: int, then: Then) -> Callable[[], None]:
-        """Helpers answer as soon as the machine has done with what it was told, unless they are `slow`."""
+        """Queues the work. It runs as soon as the machine has handled the current event, unless `is_slow` is set."""
         given_up: list[bool] = []
 
         def run() -> None:
@@ -106,7 +106,7 @@ class FakeHost:
             self.jobs.pop(0)()
 
     def run_works(self) -> None:
-        """What helpers were asked is done."""
+        """Runs all work that waits for a helper."""
         while self.works:
             self.works.pop(0)()
 
@@ -115,7 +115,7 @@ class FakeHost:
             self.run_works()
 
     def said(self, kind: type[T]) -> list[T]:
-        """Messages of that kind sent since the last look, to nodes or leaders; those of other kinds stay."""
+        """Removes and returns the sent messages of this type."""
         found = [m for _, _, m in self.sent if isinstance(m, kind)]
         found += [m for _, m in self.to_leaders if isinstance(m, kind)]
         self.sent = [item for item in self.sent if not isinstance(item[2], kind)]
@@ -128,7 +128,7 @@ class FakeHost:
 
 
 class Replica:
-    """A machine, its host and its log."""
+    """Combines a state machine, its host and its log."""
 
     def __init__(self, machine: Any, host: FakeHost, decode: Callable[[bytes], Any], slot: int) -> None:
         self.machine, self.host, self.decode = machine, host, decode
@@ -136,12 +136,12 @@ class Replica:
         self.log: list[Entry] = []
 
     def lead(self) -> None:
-        """A new epoch: its own entry is applied, then it serves."""
+        """Applies a new leader's no-op, and starts serving."""
         self.append(b"")
         self.machine.lead()
 
     def append(self, *entries: bytes) -> None:
-        """Chosen entries, whoever proposed them, applied in one turn."""
+        """Applies these entries as chosen, in one batch."""
         batch = [Entry(self.slot + at, 1, data) for at, data in enumerate(entries, start=1)]
         self.slot += len(batch)
         self.log += batch
@@ -149,7 +149,7 @@ class Replica:
         self.host.settle()
 
     def apply(self) -> list[Any]:
-        """All that is proposed becomes chosen and is applied, with what is proposed by that; decoded."""
+        """Applies all proposals, including those that they cause, and returns them decoded."""
         applied = []
         while self.host.proposed:
             data, self.host.proposed = self.host.proposed, []
@@ -174,8 +174,7 @@ class Replica:
 
 
 class ShardReplica(Replica):
-    """A replica of s1 over the bank's accounts 1 and 2; `restarted` is the same disk in a new process, which gets from
-    the log what the store has not."""
+    """Holds s1 with the bank's accounts 1 and 2. `restarted` reopens the same store and replays the rest of the log."""
 
     machine: Shard
 
@@ -216,12 +215,12 @@ class CoordinatorReplica(Replica):
         self.lead()
 
     def successor(self) -> CoordinatorReplica:
-        """A new leader with what was chosen, and nothing that was not."""
+        """Returns a new leader that has only the chosen entries."""
         return CoordinatorReplica(self.host.group, self.machine.has_oracle, self.log)
 
 
 class FakeSender:
-    """A Sender that only remembers. `sent`: (group, or target, message); `noted`: (step, group)."""
+    """Records all calls: (group or target, message) in `sent`, and (step, group) in `noted`."""
 
     def __init__(self, **leaders: int) -> None:
         self.node, self.now, self.leaders = GATEWAY_NODE, 0, leaders
@@ -246,7 +245,7 @@ class FakeSender:
 
 
 def new_id(counter: int, home: str = "c2") -> bytes:
-    """A smaller counter is older."""
+    """Returns an id. A smaller counter makes an older transaction."""
     return ids.mint(5, GATEWAY_NODE, 1, counter, home, CLUSTER)
 
 
@@ -284,7 +283,7 @@ def step_of(
     finish: int = HOLD,
     saved: tuple[int, ...] = (),
 ) -> Execute:
-    """Of an interactive transaction. The step before is kept unless another one is named."""
+    """Returns a step of an interactive transaction. By default it keeps the previous step."""
     keep = number - 1 if keep < 0 else keep
     term = 0 if number == 1 else term
     return Execute(txn, ids.age_of(txn), GATEWAY_NODE, finish, list(fragments), 10_000, number, keep, term, saved)

@@ -1,4 +1,4 @@
-"""A shard's leader that is asked in SQL: s1 as the only user shard, with the tables that it is made with."""
+"""Provides a leader of s1, the only user shard, that takes statements as SQL text."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ ROWS = """INSERT INTO lines VALUES (1, 1, 'x', 0), (1, 1, 'y', 0), (1, 2, 'x', 0
 
 
 class SqlShard(ShardReplica):
-    """It is its own catalog."""
+    """This shard also serves as the planner's catalog."""
 
     def __init__(self, create: str = LINES, rows: str = ROWS) -> None:
         self.tables: dict[str, TableDef] = {}
         self.version = 1
         made = plan(create, self)
-        assert isinstance(made, DdlPlan), "a CREATE TABLE"
-        assert isinstance(made.ddl, CreateTable), "a CREATE TABLE"
+        assert isinstance(made, DdlPlan), "`create` must be a CREATE TABLE"
+        assert isinstance(made.ddl, CreateTable), "`create` must be a CREATE TABLE"
         self.table_def = made.ddl.table
         self.tables[self.table_def.name] = self.table_def
         self.version = made.ddl.version
@@ -44,13 +44,13 @@ class SqlShard(ShardReplica):
         return plan(sql, self).bind(number, [], 1).fragments[shard]
 
     def ask(self, txn: bytes, *sql: str, finish: int = PREPARE, timeout_ms: int = 10_000) -> None:
-        """A transaction of these statements, under locks."""
+        """Runs these statements as one transaction, with locks."""
         fragments = [self.fragment(one, number=number) for number, one in enumerate(sql)]
         message: Execute = execute(txn, *fragments, finish=finish, timeout_ms=timeout_ms)
         self.receive(message)
 
     def held(self, txn: bytes) -> str:
-        """What it holds, in the order of keys: `IX, SIX 1, IX 1 2, X 1 2 x`."""
+        """Formats the transaction's locks in key order, like `IX, SIX 1, IX 1 2, X 1 2 x`."""
         types = [self.table_def.columns[i].type for i in self.table_def.primary_key]
         found = []
         for (_, key), mode in sorted(self.locks.held_by(txn).items()):

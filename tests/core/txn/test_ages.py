@@ -1,4 +1,4 @@
-"""Who counts as the older one, and how a one-shot request gets its date (nodes/core/txn/ages.py)."""
+"""Tests the order of ages, and how a one-shot request is dated (nodes/core/txn/ages.py)."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ LATER = 1 << 40
 
 
 def one_shot(txn: bytes) -> Execute:
-    """It writes row 1 and has no date yet."""
+    """Returns an undated request that writes row 1."""
     return msgspec.structs.replace(execute(txn, update(1, 1)), age=ages.undated(txn))
 
 
-def test_whoever_has_no_date_is_younger_than_all_that_have_one() -> None:
+def test_an_undated_transaction_is_younger_than_all_dated_ones() -> None:
     interactive = ages.dated((1 << 63) - 1, THIRD)
     assert ages.is_dated(interactive)
     assert not ages.is_dated(ages.undated(FIRST))
@@ -27,7 +27,7 @@ def test_whoever_has_no_date_is_younger_than_all_that_have_one() -> None:
     assert ages.undated(FIRST) < ages.undated(SECOND)
 
 
-def test_a_date_keeps_the_ages_of_two_transactions_apart() -> None:
+def test_two_transactions_with_the_same_date_have_different_ages() -> None:
     assert ages.dated(7, FIRST) != ages.dated(7, SECOND)
     assert len(ages.dated(7, FIRST)) == ids.AGE_BYTES
 
@@ -41,7 +41,7 @@ def test_a_one_shot_request_with_an_older_id_waits_for_a_dated_transaction() -> 
     assert shard.host.said(Wound) == []
 
 
-def test_a_request_that_is_dated_while_it_waits_wounds_who_is_younger() -> None:
+def test_a_request_that_is_dated_while_it_waits_wounds_younger_holders() -> None:
     shard = ShardReplica()
     shard.receive(one_shot(FIRST))
     shard.apply()
@@ -52,7 +52,7 @@ def test_a_request_that_is_dated_while_it_waits_wounds_who_is_younger() -> None:
     assert shard.host.said(Wound) == [Wound(FIRST, "s1", SECOND, 2, row(1), age)]
 
 
-def test_an_execute_that_comes_again_brings_the_date_too() -> None:
+def test_a_resent_execute_carries_the_date() -> None:
     shard = ShardReplica()
     shard.receive(one_shot(FIRST))
     shard.apply()
@@ -61,7 +61,7 @@ def test_an_execute_that_comes_again_brings_the_date_too() -> None:
     assert shard.machine.leading.participant.active[SECOND].age == ages.dated(LATER, SECOND) + SECOND
 
 
-def test_who_is_dated_goes_ahead_of_those_that_are_not() -> None:
+def test_a_dated_waiter_passes_undated_ones() -> None:
     shard = ShardReplica()
     shard.receive(one_shot(FIRST))
     shard.apply()
@@ -71,15 +71,15 @@ def test_who_is_dated_goes_ahead_of_those_that_are_not() -> None:
     assert shard.locks.waiting() == [THIRD, SECOND]
 
 
-def test_a_gateway_tells_the_date_to_the_shards_that_have_not_answered() -> None:
+def test_a_gateway_sends_the_date_to_the_shards_that_have_not_answered() -> None:
     gateway = Gateway()
     gateway.vote("s1")
     gateway.attempt.date(ages.dated(LATER, SECOND))
     assert gateway.said(Dated) == [("s2", 2, Dated(SECOND, ages.dated(LATER, SECOND)))]
 
 
-def test_a_wound_by_a_younger_one_is_refused_by_the_gateway_that_knows_the_date() -> None:
-    """The shard compared an age from before the date."""
+def test_the_gateway_ignores_a_wound_from_a_younger_transaction() -> None:
+    """The shard did not know the date when it compared the ages."""
     gateway = Gateway()
     gateway.vote("s1")
     gateway.attempt.date(ages.dated(LATER, SECOND))

@@ -1,4 +1,4 @@
-"""One attempt at its gateway: what it may say when, and what it tells whom (cases C02, C07, C09, C15, C17)."""
+"""Tests which messages and outcomes the gateway's attempt produces, and when (cases C02, C07, C09, C15, C17)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ DEADLINE = 100
 
 
 class Gateway:
-    """A Sender that remembers, around one attempt over s1 and s2, or over s1 alone."""
+    """Runs one attempt on s1 and s2, or on s1 alone, and records its messages."""
 
     def __init__(
         self, txn: bytes = TXN, refusal: Refused | None = None, leaders: tuple[int, int, int] = (1, 2, 3)
@@ -77,7 +77,7 @@ class Gateway:
         self.noted.append((step, group, detail))
 
     def said(self, kind: type) -> list[tuple[str, int, Any]]:
-        """Messages of that kind since the last look."""
+        """Removes and returns the sent messages of this type."""
         found = [item for item in self.sent if isinstance(item[2], kind)]
         self.sent = [item for item in self.sent if not isinstance(item[2], kind)]
         return found
@@ -99,9 +99,9 @@ class Gateway:
 
 
 def aborts(gateway: Gateway) -> list[str]:
-    told = gateway.said(Outcome)
-    assert not any(outcome.commit for _, _, outcome in told)
-    return [shard for shard, _, _ in told]
+    outcomes = gateway.said(Outcome)
+    assert not any(outcome.commit for _, _, outcome in outcomes)
+    return [shard for shard, _, _ in outcomes]
 
 
 # -- several shards
@@ -123,7 +123,7 @@ def test_commit_is_proposed_with_all_votes_in_and_not_before() -> None:
     assert (gateway.attempt.state, gateway.ends) == (DECIDING, [])
 
 
-def test_c02_committed_is_the_homes_word() -> None:
+def test_c02_only_the_homes_decision_commits() -> None:
     """C02: votes alone commit nothing."""
     gateway = Gateway()
     gateway.vote("s1", "s2")
@@ -135,7 +135,7 @@ def test_c02_committed_is_the_homes_word() -> None:
     assert gateway.said(Outcome) == [("s1", 1, outcome), ("s2", 2, outcome)]
 
 
-def test_an_abort_decided_by_the_home_is_told_to_all() -> None:
+def test_an_abort_decided_by_the_home_is_sent_to_all_shards() -> None:
     gateway = Gateway()
     gateway.vote("s1", "s2")
     gateway.attempt.on_decided(Decided(TXN, False, 0, "in doubt"))
@@ -143,14 +143,14 @@ def test_an_abort_decided_by_the_home_is_told_to_all() -> None:
     assert aborts(gateway) == ["s1", "s2"]
 
 
-def test_a_decision_that_was_not_asked_for_is_not_believed() -> None:
+def test_an_unrequested_decision_is_ignored() -> None:
     gateway = Gateway()
     gateway.attempt.on_decided(Decided(TXN, True, 50, ""))
     assert (gateway.attempt.state, gateway.said(Outcome)) == (EXECUTING, [])
 
 
 def test_c07_a_vote_after_the_abort_proposes_nothing() -> None:
-    """C07: s2 refused; the vote of s1 is late, and s1 was told."""
+    """C07: s2 refused, and the vote of s1 arrives after the abort was sent."""
     gateway = Gateway()
     gateway.attempt.on_refused(Refused(TXN, "s2", FAILED))
     assert isinstance(gateway.end, Aborted)
@@ -179,8 +179,8 @@ def test_c15_a_wounded_transaction_is_aborted_everywhere_unless_it_holds_all_vot
     assert (deciding.attempt.state, deciding.ends, deciding.said(Outcome)) == (DECIDING, [], [])
 
 
-def test_c09_repeated_answers_end_it_once() -> None:
-    """C09: whatever comes after the end changes nothing."""
+def test_c09_duplicate_answers_end_the_attempt_once() -> None:
+    """C09: messages after the end change nothing."""
     gateway = Gateway()
     gateway.vote("s1", "s2")
     for commit in (True, True, False):
@@ -193,7 +193,7 @@ def test_c09_repeated_answers_end_it_once() -> None:
     assert gateway.said(Outcome) == []
 
 
-# -- again
+# -- resending
 
 
 def test_a_silent_shard_is_asked_again_and_one_that_voted_is_not() -> None:
@@ -212,7 +212,7 @@ def test_a_new_leader_is_asked_at_the_next_tick() -> None:
     assert [(shard, node) for shard, node, _ in gateway.said(Execute)] == [("s2", 3)]
 
 
-def test_a_shard_that_does_not_lead_is_followed_to_its_leader_under_the_same_id() -> None:
+def test_the_attempt_follows_a_leader_hint_under_the_same_id() -> None:
     gateway = Gateway()
     gateway.said(Execute)
     gateway.leaders["s1"] = 3
@@ -229,8 +229,8 @@ def test_a_leader_that_does_not_serve_yet_is_asked_again_only_at_the_next_tick()
     assert [(shard, node) for shard, node, _ in gateway.said(Execute)] == [("s1", 1)]
 
 
-def test_c17_the_home_is_asked_again_with_the_same_words() -> None:
-    """C17: silent, or no longer the home's leader."""
+def test_c17_the_same_decide_is_resent_to_the_home() -> None:
+    """C17: the home's leader is silent, or has changed."""
     gateway = Gateway()
     gateway.vote("s1", "s2")
     first = gateway.said(Decide)
@@ -245,7 +245,7 @@ def test_c17_the_home_is_asked_again_with_the_same_words() -> None:
 # -- in doubt
 
 
-def test_a_gateway_says_that_it_is_deciding_until_its_deadline_and_only_while_it_is() -> None:
+def test_a_gateway_answers_deciding_only_until_the_deadline_or_the_decision() -> None:
     gateway = Gateway()
     question = InDoubt(TXN, "s1", 4)
     gateway.attempt.on_in_doubt(question)
@@ -261,10 +261,10 @@ def test_a_gateway_says_that_it_is_deciding_until_its_deadline_and_only_while_it
     assert [answer.known for _, _, answer in answers] == [True, True, False, False]
 
 
-# -- out of time
+# -- timeouts
 
 
-def test_out_of_time_before_commit_was_proposed_is_certain() -> None:
+def test_a_timeout_before_the_commit_is_proposed_is_a_certain_abort() -> None:
     gateway = Gateway()
     gateway.vote("s1")
     gateway.pass_ticks(DEADLINE)
@@ -275,7 +275,7 @@ def test_out_of_time_before_commit_was_proposed_is_certain() -> None:
     assert gateway.said(Decide) == []
 
 
-def test_out_of_time_while_deciding_is_unknown_and_no_abort_is_told() -> None:
+def test_a_timeout_while_deciding_is_unknown_and_sends_no_abort() -> None:
     gateway = Gateway()
     gateway.vote("s1", "s2")
     gateway.pass_ticks(DEADLINE)
@@ -283,7 +283,7 @@ def test_out_of_time_while_deciding_is_unknown_and_no_abort_is_told() -> None:
     assert gateway.said(Outcome) == []
 
 
-def test_who_was_never_sent_anything_is_told_nothing() -> None:
+def test_a_shard_that_got_no_execute_gets_no_abort() -> None:
     gateway = Gateway(leaders=(1, 0, 3))
     gateway.pass_ticks(DEADLINE)
     assert aborts(gateway) == ["s1"]
@@ -300,7 +300,7 @@ def test_one_shard_commits_without_a_coordinator() -> None:
     assert (gateway.end.commit_ts, gateway.sent) == (50, [])
 
 
-def test_a_refusal_of_one_shard_is_its_homes_word() -> None:
+def test_a_refusal_by_the_home_shard_is_final() -> None:
     gateway = Gateway(ONE)
     gateway.attempt.on_refused(Refused(ONE, "s1", WOUNDED, winner=OLD))
     assert isinstance(gateway.end, Aborted)
@@ -308,8 +308,8 @@ def test_a_refusal_of_one_shard_is_its_homes_word() -> None:
 
 
 @pytest.mark.parametrize("refused", [False, True])
-def test_one_shard_out_of_time_is_unknown_once_a_message_has_left(refused: bool) -> None:
-    """A refusal as not the leader leaves open whether another copy runs elsewhere."""
+def test_a_one_shard_timeout_is_unknown_once_a_message_was_sent(refused: bool) -> None:
+    """After NOT_LEADER, a duplicate may still run elsewhere."""
     gateway = Gateway(ONE)
     if refused:
         gateway.leaders["s1"] = 0
@@ -318,7 +318,7 @@ def test_one_shard_out_of_time_is_unknown_once_a_message_has_left(refused: bool)
     assert isinstance(gateway.end, Unknown)
 
 
-def test_one_shard_that_was_never_reached_did_not_happen() -> None:
+def test_an_attempt_that_never_reached_its_only_shard_did_not_happen() -> None:
     gateway = Gateway(ONE, leaders=(0, 0, 0))
     gateway.pass_ticks(DEADLINE)
     assert isinstance(gateway.end, Unsent)

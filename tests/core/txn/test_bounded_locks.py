@@ -1,4 +1,4 @@
-"""A transaction that would hold too many locks of one table holds larger ones instead."""
+"""A transaction that would hold too many locks in one table escalates to coarser ones."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def keys(count: int, prefix: bytes = b"", mode: int = X) -> dict[Node, int]:
     return {(2, prefix + b"%02d" % number): mode for number in range(count)}
 
 
-def test_as_many_as_are_allowed_stay_as_they_are_and_what_is_held_is_not_asked_for_again() -> None:
+def test_locks_within_the_limit_are_not_escalated_or_requested_twice() -> None:
     need = {TABLE: IX} | keys(BOUND - 1)
     assert dict(bounded({}, need)) == need
     assert bounded(need, need) == []
@@ -36,27 +36,27 @@ def test_as_many_as_are_allowed_stay_as_they_are_and_what_is_held_is_not_asked_f
 
 
 @pytest.mark.parametrize(("mode", "above", "whole"), [(X, IX, X), (S, IS, S)])
-def test_one_more_takes_the_table(mode: int, above: int, whole: int) -> None:
+def test_one_lock_over_the_limit_escalates_to_the_table(mode: int, above: int, whole: int) -> None:
     assert bounded({}, {TABLE: above} | keys(BOUND, mode=mode)) == [(TABLE, whole)]
 
 
-def test_keys_of_few_prefixes_take_these_in_the_strongest_mode_of_each() -> None:
+def test_keys_escalate_to_their_prefixes_in_the_strongest_mode_of_each() -> None:
     need = {TABLE: IX, (2, b"a"): IX, (2, b"b"): IS} | keys(5, b"a") | keys(5, b"b", S) | {(2, b"c"): SIX}
     assert dict(bounded({}, need)) == {TABLE: IX, (2, b"a"): X, (2, b"b"): S, (2, b"c"): SIX}
 
 
-def test_what_is_held_counts() -> None:
+def test_held_locks_count_towards_the_limit() -> None:
     held = {TABLE: IX} | keys(BOUND - 1)
     assert bounded(held, {TABLE: IX, (2, b"z"): X}) == [(TABLE, X)]
 
 
-def test_other_tables_keep_their_own() -> None:
+def test_escalation_does_not_affect_other_tables() -> None:
     need = {TABLE: IX} | keys(BOUND) | {(3, b""): IX, (3, b"z"): X}
     assert dict(bounded({}, need)) == {TABLE: X, (3, b""): IX, (3, b"z"): X}
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_whatever_is_asked_for_is_held_in_the_end_and_never_more_nodes_than_allowed(seed: int) -> None:
+def test_all_requested_locks_are_covered_within_the_limit(seed: int) -> None:
     rng, held = random.Random(seed), dict[Node, int]()
     for _ in range(12):
         need: dict[Node, int] = {}
@@ -70,10 +70,10 @@ def test_whatever_is_asked_for_is_held_in_the_end_and_never_more_nodes_than_allo
         for node, mode in bounded(held, need):
             held[node] = JOIN[held.get(node, mode)][mode]
         assert holds(held, need.items())
-        assert len(held) <= BOUND + 1  # the table comes on top of them
+        assert len(held) <= BOUND + 1  # the table lock is the extra one
 
 
-def test_a_large_statement_of_one_shard_locks_the_table_and_is_done() -> None:
+def test_a_large_statement_locks_the_table_and_succeeds() -> None:
     shard = SqlShard()
     shard.ask(TXN, "INSERT INTO lines VALUES " + ", ".join(f"({a}, 1, 'z', 0)" for a in range(10, 20)))
     assert shard.held(TXN) == "X"
@@ -91,14 +91,14 @@ def test_a_large_statement_under_one_prefix_leaves_the_others_free() -> None:
     assert [entry.txn for entry in shard.proposals] == [TXN, YOUNG]
 
 
-def test_what_a_statement_changes_counts_as_what_it_names() -> None:
+def test_the_locks_of_changed_rows_are_escalated_too() -> None:
     shard = SqlShard()
     shard.ask(TXN, "UPDATE lines SET d = d + 1 WHERE d >= 0")
     assert shard.held(TXN) == "SIX, X 1, X 2"
     assert len(shard.apply()[0].images) == 6
 
 
-def test_a_new_leader_holds_the_larger_lock_too() -> None:
+def test_a_new_leader_restores_the_escalated_lock() -> None:
     shard = SqlShard()
     shard.ask(TXN, "UPDATE lines SET d = d + 1 WHERE d >= 0")
     shard.apply()

@@ -1,5 +1,7 @@
-"""Client keys at their home: bound by a commit alone, once; fences that are dated and renewed; what a missing record
-says (docs/architecture/6-two-phase-commit.md; each rule stops a schedule of the model of keys)."""
+"""Tests how a home binds, fences and expires client keys (docs/architecture/6-two-phase-commit.md).
+
+Each rule prevents a failing schedule that the model of keys has found.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ def decide(home: CoordinatorReplica, txn: bytes, ts: int, binding: KeyBinding = 
 
 
 def ask(home: CoordinatorReplica, fence: int = 0, since: int = 0) -> list[KeyKnown]:
-    """A fence is dated by the value `fence`."""
+    """Asks for the key. A nonzero `fence` requests a fence with that date."""
     home.receive(AskKey(1, KEY, GATEWAY_NODE, fence > 0, since))
     home.host.answer_confirm()
     if home.host.askers:
@@ -61,18 +63,18 @@ def bound() -> CoordinatorReplica:
 # -- commits
 
 
-def test_a_key_is_bound_with_the_commit_and_what_it_is_to_answer() -> None:
+def test_a_commit_binds_its_key_and_result() -> None:
     home = bound()
     assert ask(home) == [KeyKnown(1, BOUND, 0)]
     assert ask(home.successor()) == [KeyKnown(1, BOUND, 0)]
 
 
-def test_a_second_commit_under_a_key_hears_of_the_first() -> None:
+def test_a_second_commit_under_a_key_gets_the_first_record() -> None:
     home = bound()
     assert [(d.commit, d.bound) for d in decide(home, OTHER, 60)] == [(False, BOUND)]
 
 
-def test_two_commits_under_one_key_on_their_way_at_once_are_one_and_a_refusal() -> None:
+def test_only_the_first_of_two_concurrent_commits_under_a_key_succeeds() -> None:
     home = CoordinatorReplica()
     home.receive(Decide(TXN, GATEWAY_NODE, ["s1"], BINDING), Decide(OTHER, 8, ["s1"], BINDING))
     home.host.answer_timestamp(50)
@@ -81,7 +83,7 @@ def test_two_commits_under_one_key_on_their_way_at_once_are_one_and_a_refusal() 
     assert [(d.txn, d.commit, d.bound) for d in home.host.said(Decided)] == [(TXN, True, None), (OTHER, False, BOUND)]
 
 
-def test_the_refusal_is_the_decision_of_its_id_for_all_and_for_ever() -> None:
+def test_a_refused_commit_stays_refused_after_its_id_expires() -> None:
     home = bound()
     decide(home, OTHER, 60)
     forget(home, 50)  # the key is free again: the refused commit must not come through now
@@ -96,7 +98,7 @@ def test_the_refusal_is_the_decision_of_its_id_for_all_and_for_ever() -> None:
 
 
 def test_a_refused_commit_stays_refused_when_its_key_becomes_free_before_its_id_is_forgotten() -> None:
-    """The key's date is passed and the id's is not: the record of the refusal alone keeps a late copy out."""
+    """The key has expired and the id has not, so only the recorded abort stops a late duplicate."""
     home = bound()
     late = ids.mint(70, GATEWAY_NODE, 1, 4, "c2", b"cluster")
     assert [d.bound for d in decide(home, late, 80)] == [BOUND]
@@ -108,13 +110,13 @@ def test_a_refused_commit_stays_refused_when_its_key_becomes_free_before_its_id_
     assert (home.host.askers, home.proposals) == ([], [])
 
 
-def test_a_repeated_decide_of_the_owner_hears_of_its_own_commit() -> None:
+def test_a_repeated_decide_of_the_keys_owner_gets_its_own_commit() -> None:
     home = bound().successor()
     home.receive(Decide(TXN, GATEWAY_NODE, ["s1"], BINDING))
     assert home.host.said(Decided) == [Decided(TXN, True, 50, "")]
 
 
-def test_a_repeated_decide_of_a_refused_one_hears_of_the_owner_from_the_next_leader_too() -> None:
+def test_the_next_leader_reports_the_keys_owner_to_a_refused_transaction() -> None:
     home = bound()
     decide(home, OTHER, 60)
     home = home.successor()
@@ -136,23 +138,23 @@ def decide_again(home: CoordinatorReplica) -> list[Decided]:
     return home.host.said(Decided)
 
 
-def test_a_refused_commit_is_told_to_no_participant_and_needs_no_done() -> None:
+def test_a_refused_commit_needs_no_acknowledgements() -> None:
     home = bound()
     decide(home, OTHER, 60)
     assert list(home.machine.state.undone) == [TXN]
 
 
-def test_keys_do_not_meet_one_another() -> None:
+def test_different_keys_do_not_conflict() -> None:
     home = bound()
     other = KeyBinding(b"o" * 16, DIGEST, b"")
     assert [d.commit for d in decide(home, OTHER, 60, other)] == [True]
 
 
-# -- how long
+# -- expiry
 
 
 def test_a_key_is_dated_by_its_commit_and_not_by_its_id() -> None:
-    """The id was minted long before: dated by that, the record would go while repeats still come."""
+    """The id may be much older. With its date, the record could expire while the client still retries."""
     home = bound()
     forget(home, 49)
     assert ask(home) == [KeyKnown(1, BOUND, 49)]
@@ -160,7 +162,7 @@ def test_a_key_is_dated_by_its_commit_and_not_by_its_id() -> None:
     assert ask(home) == [KeyKnown(1, None, 50)]
 
 
-def test_after_its_record_has_gone_a_key_is_free_and_bound_anew() -> None:
+def test_an_expired_key_can_be_bound_again() -> None:
     home = bound()
     forget(home, 55)
     late = ids.mint(70, GATEWAY_NODE, 1, 4, "c2", b"cluster")
@@ -168,7 +170,7 @@ def test_after_its_record_has_gone_a_key_is_free_and_bound_anew() -> None:
     assert ask(home.successor()) == [KeyKnown(1, KeyRecord(late, 80, 80, DIGEST, RESULT), 55)]
 
 
-def test_a_group_that_remembers_nothing_but_a_fence_moves_its_mark_for_it() -> None:
+def test_the_mark_advances_even_if_the_only_record_is_a_fence() -> None:
     home = CoordinatorReplica()
     ask(home, fence=60)
     home.pass_ticks(1)
@@ -178,7 +180,7 @@ def test_a_group_that_remembers_nothing_but_a_fence_moves_its_mark_for_it() -> N
 # -- questions
 
 
-def test_a_key_is_told_of_only_after_a_round_that_proves_the_leadership() -> None:
+def test_a_key_is_reported_only_after_a_quorum_round() -> None:
     home = bound()
     home.receive(AskKey(1, KEY, GATEWAY_NODE, False))
     assert home.host.is_silent
@@ -186,7 +188,7 @@ def test_a_key_is_told_of_only_after_a_round_that_proves_the_leadership() -> Non
     assert [known.leads for known in home.host.said(KeyKnown)] == [False]
 
 
-def test_a_round_of_an_earlier_time_of_leadership_tells_of_no_key() -> None:
+def test_a_round_from_an_earlier_leadership_reports_no_key() -> None:
     home = CoordinatorReplica()
     home.receive(AskKey(1, KEY, GATEWAY_NODE, True))
     home.machine.unlead()
@@ -196,7 +198,7 @@ def test_a_round_of_an_earlier_time_of_leadership_tells_of_no_key() -> None:
     assert home.host.askers == []
 
 
-def test_who_does_not_lead_says_whom_to_ask() -> None:
+def test_a_follower_names_the_leader() -> None:
     home = bound()
     home.machine.unlead()
     home.host.leader = 3
@@ -225,7 +227,7 @@ def test_nothing_is_committed_under_a_fenced_key() -> None:
     assert [(d.commit, d.bound) for d in decide(home.successor(), OTHER, 80)] == [(False, FENCED)]
 
 
-def test_a_fence_of_a_bound_key_hears_of_its_commit_and_writes_nothing() -> None:
+def test_fencing_a_bound_key_returns_its_commit_and_writes_nothing() -> None:
     home = bound()
     home.receive(AskKey(1, KEY, GATEWAY_NODE, True))
     home.host.answer_confirm()
@@ -233,7 +235,7 @@ def test_a_fence_of_a_bound_key_hears_of_its_commit_and_writes_nothing() -> None
 
 
 @pytest.mark.parametrize("fence_first", [True, False])
-def test_a_fence_and_a_commit_on_their_way_at_once_agree(fence_first: bool) -> None:
+def test_a_concurrent_fence_and_commit_agree(fence_first: bool) -> None:
     home = CoordinatorReplica()
     home.receive(Decide(TXN, GATEWAY_NODE, ["s1"], BINDING), AskKey(1, KEY, GATEWAY_NODE, True))
     home.host.answer_confirm()
@@ -246,7 +248,7 @@ def test_a_fence_and_a_commit_on_their_way_at_once_agree(fence_first: bool) -> N
     assert home.host.said(KeyKnown) == [KeyKnown(1, FENCED if fence_first else BOUND, 0)]
 
 
-def test_who_hears_of_a_fence_that_stands_can_rely_on_it_for_as_long_as_who_made_it() -> None:
+def test_fencing_a_key_again_renews_the_fence() -> None:
     home = CoordinatorReplica()
     ask(home, fence=60)
     assert ask(home, fence=90) == [KeyKnown(1, KeyRecord(b"", 0, 90), 0)]
@@ -262,7 +264,7 @@ def test_a_fence_is_not_dated_back() -> None:
     assert ask(home, fence=60) == [KeyKnown(1, KeyRecord(b"", 0, 90), 0)]
 
 
-def test_a_fence_that_the_mark_has_passed_on_its_way_is_asked_for_again() -> None:
+def test_a_fence_that_expires_before_it_is_applied_is_proposed_again() -> None:
     home = CoordinatorReplica()
     home.receive(AskKey(1, KEY, GATEWAY_NODE, True))
     home.host.answer_confirm()
@@ -275,7 +277,7 @@ def test_a_fence_that_the_mark_has_passed_on_its_way_is_asked_for_again() -> Non
     assert home.host.said(KeyKnown) == [KeyKnown(1, KeyRecord(b"", 0, 80), 70)]
 
 
-def test_a_fence_whose_leader_was_replaced_while_the_oracle_was_asked_is_told_so() -> None:
+def test_a_fence_is_refused_if_the_leader_changes_while_it_waits_for_the_oracle() -> None:
     home = CoordinatorReplica()
     home.receive(AskKey(1, KEY, GATEWAY_NODE, True))
     home.host.answer_confirm()
@@ -285,26 +287,26 @@ def test_a_fence_whose_leader_was_replaced_while_the_oracle_was_asked_is_told_so
     assert home.proposals == []
 
 
-def test_a_fence_from_before_the_mark_binds_nothing_if_it_says_so() -> None:
-    """A commit under the key may be forgotten: "never" would be untrue."""
+def test_a_fence_with_an_expired_since_binds_nothing() -> None:
+    """A commit under the key may have been forgotten, so the answer "never" could be wrong."""
     home = bound()
     forget(home, 50)
     assert ask(home, fence=60, since=50) == [KeyKnown(1, None, 50)]
     assert ask(home, fence=60, since=51) == [KeyKnown(1, FENCED, 50)]
-    assert ask(home, fence=90, since=50) == [KeyKnown(1, FENCED, 50)]  # that one hears "expired", and relies on nothing
+    assert ask(home, fence=90, since=50) == [KeyKnown(1, FENCED, 50)]  # this caller gets "expired", so no renewal
 
 
 def test_a_fence_binds_nothing_where_the_mark_passes_its_since_before_it_is_applied() -> None:
     home = bound()
     home.append(encode(DoneTxns([TXN])))
-    home.receive(AskKey(1, KEY, GATEWAY_NODE, True))  # hears of the commit below, or expired
+    home.receive(AskKey(1, KEY, GATEWAY_NODE, True))  # this gets the commit, which has not expired yet
     home.host.answer_confirm()
     assert home.host.said(KeyKnown) == [KeyKnown(1, BOUND, 0)]
     home.append(encode(ForgetDecisions(50)), encode(FenceKey(KEY, 60, since=40)))
     assert ask(home) == [KeyKnown(1, None, 50)]
 
 
-# -- ids name what is known of them
+# -- fates and traces
 
 
 def test_answers_without_a_record_name_the_mark() -> None:
@@ -319,9 +321,9 @@ def test_answers_without_a_record_name_the_mark() -> None:
     assert home.host.said(FateKnown) == [FateKnown(3, OTHER, ABORTED, 0, "fenced")]
 
 
-def test_the_decision_under_a_key_is_noted_as_it_counts() -> None:
+def test_the_trace_shows_the_effective_decision_under_a_key() -> None:
     home = CoordinatorReplica()
     decide(home, TXN, 50)
     decide(home, OTHER, 60)
-    told = [(txn, detail[2]) for step, txn, detail in home.host.noted if step == steps.DECISION]
-    assert told == [(TXN, True), (OTHER, False)]
+    decisions = [(txn, detail[2]) for step, txn, detail in home.host.noted if step == steps.DECISION]
+    assert decisions == [(TXN, True), (OTHER, False)]

@@ -1,4 +1,4 @@
-"""What a shard's leader closes, and what a replica that has applied it answers (case O12)."""
+"""Tests how a leader closes timestamps, and how replicas read at them (case O12)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def closed(leader: ShardReplica, ts: int) -> ClosedIs:
 
 
 def follower_of(leader: ShardReplica, slot: int) -> ShardReplica:
-    """It has applied as much of the leader's log."""
+    """Returns a follower that has applied the leader's log up to `slot`."""
     follower = ShardReplica(node=2, lead=False)
     follower.append(*[entry.data for entry in leader.log if entry.slot <= slot])
     return follower
@@ -54,7 +54,7 @@ def causes(replica: ShardReplica) -> list[int]:
 
 
 def prepared(floor: int) -> ShardReplica:
-    """TXN has voted, in flight since `floor` was the largest value seen."""
+    """Returns a leader on which TXN is prepared with this floor."""
     shard = ShardReplica()
     shard.receive(one_shard(FIRST, update(2, 1)))
     shard.host.answer_timestamp(floor)
@@ -64,11 +64,11 @@ def prepared(floor: int) -> ShardReplica:
     return shard
 
 
-# -- what is closed
+# -- closing timestamps
 
 
-def test_o12_nothing_above_the_floor_of_those_in_flight_is_closed_before_their_outcome_is_applied() -> None:
-    """O12: T prepared with floor 80; a read at 90 at a follower is not served until T's outcome is applied there."""
+def test_o12_a_prepared_transaction_holds_the_closed_timestamp_at_its_floor() -> None:
+    """O12: T is prepared with the floor 80. A follower serves a read at 90 only after it has applied T's outcome."""
     leader = prepared(floor=80)
     assert closed(leader, 95) == ClosedIs("s1", 80, leader.slot)
     assert read(follower_of(leader, leader.slot), 80, leader.slot) == [[[1, 100]]]
@@ -85,7 +85,7 @@ def test_o12_nothing_above_the_floor_of_those_in_flight_is_closed_before_their_o
     assert read(follower, 84, now_closed.slot) == [[[1, 100]]]
 
 
-def test_o12_what_asks_or_is_appended_keeps_what_lies_above_its_floor_open() -> None:
+def test_o12_an_asking_or_appended_commit_holds_the_closed_timestamp_at_its_floor() -> None:
     shard = ShardReplica()
     shard.receive(one_shard(FIRST, update(1, -10)))
     assert closed(shard, 60).ts == 0
@@ -100,8 +100,8 @@ def test_o12_a_floor_outlives_the_leader() -> None:
     assert closed(leader, 95).ts == 80
 
 
-def test_who_begins_after_it_goes_in_flight_above_it() -> None:
-    """The value that was asked with is one that the oracle gave: what is prepared now commits above it."""
+def test_closing_a_timestamp_raises_the_floor_of_later_transactions() -> None:
+    """The oracle issued the requested timestamp, so any transaction that prepares later commits above it."""
     shard = ShardReplica()
     ask(shard, 95)
     shard.receive(execute(TXN, update(1, -10)))
@@ -112,7 +112,7 @@ def test_who_begins_after_it_goes_in_flight_above_it() -> None:
     assert closed(shard, 99).ts == 95
 
 
-def test_it_is_told_after_a_round_begun_after_it_was_taken_and_as_it_was_taken() -> None:
+def test_a_closed_timestamp_is_reported_unchanged_after_a_new_round() -> None:
     shard = ShardReplica()
     ask(shard, 50)
     assert shard.host.said(ClosedIs) == []
@@ -133,17 +133,17 @@ def test_a_deposed_leader_closes_nothing() -> None:
     assert [refusal.group for refusal in shard.host.said(NotHome)] == ["s1"]
 
 
-# -- what is read
+# -- reading
 
 
-def test_any_replica_that_has_applied_it_answers_without_a_round() -> None:
+def test_any_replica_that_has_applied_the_slot_answers_without_a_round() -> None:
     leader = prepared(floor=80)
     slot = closed(leader, 70).slot
     for replica in (leader, follower_of(leader, slot), follower_of(leader, slot).restarted(lead=False)):
         assert read(replica, 70, slot) == [[[1, 100]]]
 
 
-def test_who_has_not_applied_it_refuses() -> None:
+def test_a_replica_that_has_not_applied_the_slot_refuses() -> None:
     leader = prepared(floor=80)
     follower = follower_of(leader, leader.slot - 1)
     assert read(follower, 70, leader.slot) == []
@@ -177,7 +177,7 @@ def test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_new
     assert read(follower, 99, slot, newer) == [[[1, 90]]]
 
 
-def test_a_read_that_waits_for_a_helper_while_history_goes_is_refused_never_answered_with_rows_missing() -> None:
+def test_a_read_whose_history_is_pruned_while_it_waits_for_a_helper_is_refused() -> None:
     leader = prepared(floor=80)
     slot = leader.slot
     leader.receive(Outcome(TXN, True, 85, "c2"))

@@ -1,4 +1,4 @@
-"""The home of transactions: the first decision counts, is told until done; the oracle's rounds (C02-C06, O02-O05)."""
+"""Tests that a home keeps and resends the first decision, and tests the oracle's rounds (C02-C06, O02-O05)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def committed() -> CoordinatorReplica:
 
 
 def oracle() -> CoordinatorReplica:
-    """c1, its first reservation applied."""
+    """Returns the leader of c1 with its first reservation applied."""
     home = CoordinatorReplica("c1", has_oracle=True)
     home.apply()
     return home
@@ -43,15 +43,15 @@ def fate(home: CoordinatorReplica, fence: bool = False) -> list[FateKnown]:
 
 
 def forgotten(home: CoordinatorReplica, after_ms: int, jump_ms: int = 0) -> list[ForgetDecisions]:
-    """How far it forgets within that time and a little more, while the oracle follows a clock that jumps at first."""
-    told: list[ForgetDecisions] = []
+    """Runs for a little over `after_ms`, with the oracle's clock set ahead by `jump_ms`. Returns the mark's moves."""
+    moves: list[ForgetDecisions] = []
     every = home.host.constants.watermark_every_ms
     for _ in range(0, after_ms + every, every):
         home.pass_ticks(every // TICK_MS)
         while home.host.askers:
             home.host.answer_timestamp(at_ms(home.host.now * TICK_MS + jump_ms) + 1_000)
-        told += [entry for entry in home.apply() if isinstance(entry, ForgetDecisions)]
-    return told
+        moves += [entry for entry in home.apply() if isinstance(entry, ForgetDecisions)]
+    return moves
 
 
 # -- decisions
@@ -75,7 +75,7 @@ def test_a_clock_that_jumps_ahead_makes_nothing_older() -> None:
     assert max(entry.until for entry in forgotten(home, 70_000)) > ids.time_of(TXN)
 
 
-def test_a_follower_counts_what_it_applies_so_that_a_new_leader_knows_what_is_old() -> None:
+def test_a_follower_tracks_elapsed_time_so_that_it_can_expire_decisions_as_leader() -> None:
     home = CoordinatorReplica()
     home.machine.unlead()
     home.append(encode(DecideTxn(TXN, True, 50, [], "")), encode(DoneTxns([TXN])))
@@ -84,8 +84,8 @@ def test_a_follower_counts_what_it_applies_so_that_a_new_leader_knows_what_is_ol
     assert [entry.until for entry in forgotten(home, 0)] == [50]
 
 
-def test_c02_committed_is_said_when_the_decision_is_applied_and_not_before() -> None:
-    """C02: neither while the oracle is asked, nor while the entry is proposed."""
+def test_c02_a_commit_is_reported_only_when_its_decision_is_applied() -> None:
+    """C02: the home is silent while it waits for the oracle, and while the entry is only proposed."""
     home = CoordinatorReplica()
     home.receive(DECIDE)
     assert (home.proposals, home.host.is_silent) == ([], True)
@@ -97,7 +97,7 @@ def test_c02_committed_is_said_when_the_decision_is_applied_and_not_before() -> 
 
 
 def test_c02_a_commit_that_was_not_chosen_is_aborted_by_the_next_leader_for_all() -> None:
-    """C02: both participants end alike, and the gateway that asks again hears the same."""
+    """C02: both participants and the gateway get the same outcome."""
     home = CoordinatorReplica()
     home.receive(DECIDE)
     home.host.answer_timestamp(50)
@@ -109,8 +109,8 @@ def test_c02_a_commit_that_was_not_chosen_is_aborted_by_the_next_leader_for_all(
     assert [decided.commit for decided in home.host.said(Decided)] == [False]
 
 
-def test_c03_a_chosen_decision_that_nobody_heard_is_told_by_the_next_leader() -> None:
-    """C03: to the participants without being asked, to the gateway when it asks again."""
+def test_c03_the_next_leader_sends_a_decision_that_nobody_received() -> None:
+    """C03: the participants get it unasked, and the gateway when it asks again."""
     home = CoordinatorReplica()
     home.append(encode(COMMIT))
     home = home.successor()
@@ -122,8 +122,8 @@ def test_c03_a_chosen_decision_that_nobody_heard_is_told_by_the_next_leader() ->
     assert fate(home) == [FateKnown(1, TXN, COMMITTED, 50, "")]
 
 
-def test_c04_who_was_not_told_is_told_until_it_acknowledges() -> None:
-    """C04: s1 has the outcome, the old leader died before s2 had it."""
+def test_c04_an_outcome_is_resent_until_it_is_acknowledged() -> None:
+    """C04: the old leader crashed after s1 got the outcome, and before s2 did."""
     home = committed().successor()
     home.receive(Acknowledge([TXN], "s1"))
     home.pass_ticks(1 + 2 * RESEND_TICKS)
@@ -138,14 +138,14 @@ def test_c04_who_was_not_told_is_told_until_it_acknowledges() -> None:
     assert home.host.is_silent
 
 
-def test_c04_who_asks_in_doubt_is_answered_at_once() -> None:
+def test_c04_a_participant_in_doubt_is_answered_at_once() -> None:
     """C04: the question names the replica that asks."""
     home = committed()
     home.receive(IN_DOUBT)
     assert home.host.sent == [(4, "s1", Outcome(TXN, True, 50, "c2"))]
 
 
-def test_what_is_done_is_not_told_by_the_next_leader() -> None:
+def test_the_next_leader_does_not_resend_an_acknowledged_commit() -> None:
     home = committed()
     home.append(encode(DoneTxns([TXN])))
     home = home.successor()
@@ -154,8 +154,8 @@ def test_what_is_done_is_not_told_by_the_next_leader() -> None:
     assert fate(home) == [FateKnown(1, TXN, COMMITTED, 50, "")]
 
 
-def test_a_second_decision_between_the_last_acknowledgement_and_done_has_nothing_told_after_it() -> None:
-    """Else a leader would ask its state for what is done: it ended by that (found by the simulator)."""
+def test_a_second_decision_just_before_done_does_not_restart_the_resending() -> None:
+    """The simulator found that the leader otherwise looks up a finished commit, and crashes."""
     home = committed()
     home.receive(Acknowledge([TXN], "s1"), Acknowledge([TXN], "s2"))
     home.append(encode(ABORT))
@@ -169,7 +169,7 @@ def test_a_second_decision_between_the_last_acknowledgement_and_done_has_nothing
 
 @pytest.mark.parametrize("first", [COMMIT, ABORT])
 def test_c05_of_two_decisions_the_first_counts_and_the_second_is_answered_with_it(first: DecideTxn) -> None:
-    """C05: two recoverers with different views; every replica of the log comes to the same."""
+    """C05: two nodes propose different decisions, and every replica keeps the same one."""
     second = ABORT if first is COMMIT else COMMIT
     home = CoordinatorReplica()
     home.receive(DECIDE, IN_DOUBT)
@@ -180,7 +180,7 @@ def test_c05_of_two_decisions_the_first_counts_and_the_second_is_answered_with_i
 
 
 def test_c06_an_abort_is_written_before_it_is_answered() -> None:
-    """C06: so that a slow gateway cannot commit later."""
+    """C06: this keeps a slow gateway from committing later."""
     home = CoordinatorReplica()
     home.receive(IN_DOUBT)
     assert [(entry.txn, entry.commit) for entry in home.proposals] == [(TXN, False)]
@@ -211,7 +211,7 @@ def test_an_abort_needs_no_done() -> None:
 
 
 def test_c09_a_repeated_decide_is_proposed_once_and_answered_every_time() -> None:
-    """C09, C17: before and after the decision."""
+    """C09 and C17: duplicates arrive before and after the decision."""
     home = CoordinatorReplica()
     home.receive(DECIDE, DECIDE)
     home.host.answer_timestamp(50)
@@ -222,8 +222,7 @@ def test_c09_a_repeated_decide_is_proposed_once_and_answered_every_time() -> Non
     assert home.host.said(Decided) == 2 * [Decided(TXN, True, 50, "")]
 
 
-def test_c09_a_repeated_acknowledgement_is_no_second_one() -> None:
-    """C09: one participant twice is not two."""
+def test_c09_a_duplicate_acknowledgement_counts_once() -> None:
     home = committed()
     home.receive(Acknowledge([TXN], "s1"), Acknowledge([TXN], "s1"), Acknowledge([OTHER], "s2"))
     home.pass_ticks(1)
@@ -239,14 +238,14 @@ def test_a_timestamp_that_comes_after_the_leadership_proposes_nothing() -> None:
     assert home.proposals == []
 
 
-def test_who_does_not_lead_says_so_and_answers_nothing_else() -> None:
+def test_a_follower_answers_only_with_a_leader_hint() -> None:
     home = committed()
     home.machine.unlead()
     home.host.leader = 3
     home.receive(DECIDE, IN_DOUBT, AskFate(1, TXN, GATEWAY_NODE, True))
     hint = NotHome(b"", "c2", 3)
-    told = [NotHome(TXN, "c2", 3), hint, FateKnown(1, TXN, "", 0, "", 3)]
-    assert [message for _, _, message in home.host.sent] == told
+    expected = [NotHome(TXN, "c2", 3), hint, FateKnown(1, TXN, "", 0, "", 3)]
+    assert [message for _, _, message in home.host.sent] == expected
     assert home.proposals == []
 
 
@@ -268,7 +267,7 @@ def test_a_fence_is_written_before_it_is_answered() -> None:
     assert home.host.said(Decided) == [Decided(TXN, False, 0, "fenced")]
 
 
-def test_a_fence_behind_a_commit_hears_of_the_commit() -> None:
+def test_a_fence_after_a_commit_reports_the_commit() -> None:
     home = CoordinatorReplica()
     home.receive(DECIDE)
     home.host.answer_timestamp(50)
@@ -277,7 +276,7 @@ def test_a_fence_behind_a_commit_hears_of_the_commit() -> None:
     assert home.host.said(FateKnown) == [FateKnown(1, TXN, COMMITTED, 50, "")]
 
 
-def test_a_fate_is_told_only_after_a_round_that_proves_the_leadership() -> None:
+def test_a_fate_is_reported_only_after_a_quorum_round() -> None:
     home = committed()
     home.receive(AskFate(1, TXN, GATEWAY_NODE, False))
     assert home.host.is_silent
@@ -288,8 +287,8 @@ def test_a_fate_is_told_only_after_a_round_that_proves_the_leadership() -> None:
 # -- the oracle
 
 
-def test_o03_o04_a_value_leaves_only_after_a_round_begun_after_the_question() -> None:
-    """O03, O04: a deposed leader is mute."""
+def test_o03_o04_a_timestamp_is_sent_only_after_a_new_quorum_round() -> None:
+    """O03 and O04: a deposed leader does not answer."""
     home = oracle()
     home.receive(TimestampRequest(4, 1, 9, 3))
     assert home.host.is_silent
@@ -301,7 +300,7 @@ def test_o03_o04_a_value_leaves_only_after_a_round_begun_after_the_question() ->
     assert home.host.is_silent
 
 
-def test_o04_a_round_of_an_earlier_time_of_leadership_answers_nothing() -> None:
+def test_o04_a_round_from_an_earlier_leadership_answers_nothing() -> None:
     """O04: the same node leads again."""
     home = oracle()
     home.receive(TimestampRequest(4, 1, 9, 1))
@@ -312,7 +311,7 @@ def test_o04_a_round_of_an_earlier_time_of_leadership_answers_nothing() -> None:
     assert home.host.is_silent
 
 
-def test_o02_the_next_leader_gives_above_everything_reserved() -> None:
+def test_o02_the_next_leader_starts_above_all_reservations() -> None:
     """O02: its clock is five seconds behind."""
     home = oracle()
     reserved = home.machine.state.reserved
@@ -324,8 +323,8 @@ def test_o02_the_next_leader_gives_above_everything_reserved() -> None:
     assert following.host.said(TimestampReply)[0].first > reserved
 
 
-def test_o05_who_asks_above_the_reservation_waits_until_one_is_applied() -> None:
-    """O05: a proposed reservation is no permission."""
+def test_o05_a_request_waits_until_a_reservation_is_applied() -> None:
+    """O05: a reservation that is only proposed must not be used."""
     home = CoordinatorReplica("c1", has_oracle=True)
     home.receive(TimestampRequest(4, 1, 9, 1))
     home.host.answer_confirm()
@@ -336,7 +335,7 @@ def test_o05_who_asks_above_the_reservation_waits_until_one_is_applied() -> None
 
 
 def test_o05_a_commit_stamped_here_waits_for_the_reservation_too() -> None:
-    """O05: where the oracle lives in the home's group its leader stamps the entry itself."""
+    """O05: a home that also runs the oracle issues the commit timestamp itself."""
     home = CoordinatorReplica("c1", has_oracle=True)
     home.receive(DECIDE)
     assert [type(entry) for entry in home.proposals] == [Reserve]
@@ -346,7 +345,7 @@ def test_o05_a_commit_stamped_here_waits_for_the_reservation_too() -> None:
     assert home.host.askers == []
 
 
-def test_no_value_is_given_to_a_commit_and_to_an_asker() -> None:
+def test_a_commit_and_a_request_never_get_the_same_timestamp() -> None:
     home = oracle()
     home.receive(TimestampRequest(4, 1, 9, 5), DECIDE)
     home.host.answer_confirm()

@@ -1,5 +1,4 @@
-"""The state of a home against a dumb twin, which never flushes, restarts or removes: at every moment, in every order,
-both know the same of every id and every key."""
+"""Compares a home's state, after every step, with a simple model that never flushes, restarts or deletes."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ moves = st.lists(entries | st.sampled_from(["flush", "tick", "crash", "close"]),
 
 
 class Twin:
-    """The same, by hand: dictionaries, and the mark is looked at when something is asked."""
+    """Models the state with dictionaries, and checks the mark only on lookup."""
 
     def __init__(self) -> None:
         self.decisions: dict[bytes, DecideTxn] = {}
@@ -79,7 +78,7 @@ class Twin:
 
 
 class Home:
-    """A state over a store, and its log, of which a restart delivers again what the store had not."""
+    """Combines a state, its store and its log. A restart replays the entries that the store lacks."""
 
     def __init__(self) -> None:
         self.store = SqliteDecisions(None)
@@ -109,7 +108,7 @@ def must_agree(home: Home, twin: Twin) -> None:
         assert state.key(key) == twin.key(key)
     for txn in TXNS:
         known, expected = state.decision(txn), twin.decision(txn)
-        if known is None or expected is None:  # one that is forgotten may be removed, and no other
+        if known is None or expected is None:  # only an expired decision may be missing
             assert known is None
             assert expected is None or state.is_expired(txn)
         else:
@@ -118,7 +117,7 @@ def must_agree(home: Home, twin: Twin) -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(moves)
-def test_flushes_restarts_and_removals_change_nothing_that_is_known(steps: list[object]) -> None:
+def test_flushes_restarts_and_deletions_do_not_change_the_visible_state(steps: list[object]) -> None:
     home, twin = Home(), Twin()
     for step in steps:
         if step == "flush":
@@ -137,14 +136,14 @@ def test_flushes_restarts_and_removals_change_nothing_that_is_known(steps: list[
 
 
 def is_legal(step: object, twin: Twin) -> bool:
-    """No leader proposes a mark that passes a commit that is not done."""
+    """A leader never moves the mark past an unacknowledged commit."""
     if not isinstance(step, ForgetDecisions):
         return True
     return all(ids.time_of(txn) > step.until for txn in twin.undone)
 
 
 def test_members_are_in_the_store_when_it_is_flushed() -> None:
-    """Who takes the store over, or starts on it, must know them: the log may have let go of the entry."""
+    """A replica that installs or reopens the store needs them, because the log may have dropped the entry."""
     store = SqliteDecisions(None)
     state = CoordinatorState(store)
     members = Members((1, 2, 4), former=(3,))

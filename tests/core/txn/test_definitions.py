@@ -1,4 +1,4 @@
-"""DDL at a shard: it stands between the writers of before and those of after, and is voted on by the rows there."""
+"""A shard orders DDL between earlier and later writers, and checks its existing rows before it votes."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.storage.bank import ACCOUNTS
 
 
 def widen(version: int = 2, catalog: int = -1) -> Fragment:
-    """ALTER TABLE accounts ADD COLUMN credit, planned with version 1."""
+    """Returns ALTER TABLE accounts ADD COLUMN credit, planned with version 1."""
     columns = (*ACCOUNTS.columns, ColumnDef("credit", "INT", has_default=True, default=5))
     ddl = AddColumns(msgspec.structs.replace(ACCOUNTS, version=version, columns=columns), 1)
     return Fragment(0, "", [], [(2, 1)], [Lock(2, b"", "X")], True, ddl=ddl, catalog=catalog)
 
 
-def test_an_image_of_before_cannot_follow_a_new_shape() -> None:
-    """A writer that came first ends first; one that comes behind is evaluated behind it, and its plan is too old."""
+def test_an_image_of_the_old_definition_cannot_follow_the_ddl() -> None:
+    """An earlier writer ends before the DDL. A later one is evaluated after it, and finds its plan stale."""
     shard = prepared()
     shard.receive(execute(OLD, widen()))
     shard.receive(execute(YOUNG, update(2, 1)))
@@ -38,7 +38,7 @@ def test_an_image_of_before_cannot_follow_a_new_shape() -> None:
     assert (shard.balance(1), shard.balance(2)) == (90, 200)
 
 
-def test_a_definition_is_voted_on_by_the_rows_that_are_there() -> None:
+def test_a_shard_refuses_a_definition_that_its_rows_violate() -> None:
     ddl = widen().ddl
     assert isinstance(ddl, AddColumns)
     columns = (*ACCOUNTS.columns, ColumnDef("credit", "INT", not_null=True))
@@ -59,7 +59,7 @@ def test_a_definition_planned_with_another_catalog_is_refused() -> None:
         assert [(refusal.cause, refusal.version) for refusal in shard.host.said(Refused)] == [(STALE, 1)]
 
 
-def test_a_new_leader_carries_a_definition_out_that_was_prepared_under_the_old_one() -> None:
+def test_a_new_leader_applies_ddl_that_the_old_one_prepared() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, widen()))
     shard.apply()

@@ -1,4 +1,4 @@
-"""When a shard leader proposes the end of a prepared transaction: with what comes next, or when it is waited for."""
+"""A leader proposes an EndTxn together with the next entry, or as soon as something waits for it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ COMMITTED = {txn: Outcome(txn, True, 1_000 + at, "c2") for at, txn in enumerate(
 
 @pytest.fixture
 def shard() -> ShardReplica:
-    """FIRST, which writes account 1, and SECOND, which writes account 2, have voted."""
+    """Returns a leader that has prepared FIRST, which writes account 1, and SECOND, which writes account 2."""
     shard = ShardReplica()
     shard.receive(execute(FIRST, update(1, -10)), execute(SECOND, update(2, 10)))
     shard.apply()
@@ -30,7 +30,7 @@ def proposed(shard: ShardReplica) -> list[tuple[str, bytes]]:
     return [(type(entry).__name__, getattr(entry, "txn", b"")) for entry in shard.proposals]
 
 
-def test_while_another_one_is_in_flight_an_end_waits_and_the_last_takes_all_along(shard: ShardReplica) -> None:
+def test_an_end_is_delayed_until_the_last_prepared_transaction_ends(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     assert proposed(shard) == []
     shard.receive(COMMITTED[SECOND])
@@ -39,20 +39,20 @@ def test_while_another_one_is_in_flight_an_end_waits_and_the_last_takes_all_alon
     assert (shard.balance(1), shard.balance(2), len(shard.locks)) == (90, 210, 0)
 
 
-def test_what_is_executed_is_in_flight_too_and_its_entry_takes_the_ends_along_in_front(shard: ShardReplica) -> None:
+def test_delayed_ends_are_proposed_before_the_next_prepare(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     shard.receive(execute(THIRD, update(3, 1)))
     assert proposed(shard) == [("EndTxn", FIRST), ("PrepareTxn", THIRD)]
 
 
-def test_a_commit_of_one_shard_takes_them_along(shard: ShardReplica) -> None:
+def test_delayed_ends_are_proposed_before_a_one_shard_commit(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     other = new_id(9, "s1")
     shard.receive(one_shard(other, update(3, 1)))
     assert proposed(shard) == [("EndTxn", FIRST), ("CommitTxn", other)]
 
 
-def test_at_the_next_tick_it_is_proposed_in_any_case(shard: ShardReplica) -> None:
+def test_a_delayed_end_is_proposed_at_the_next_tick(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     shard.pass_ticks(1)
     assert proposed(shard) == [("EndTxn", FIRST)]
@@ -61,7 +61,7 @@ def test_at_the_next_tick_it_is_proposed_in_any_case(shard: ShardReplica) -> Non
     assert shard.host.said(Acknowledge) == [Acknowledge([FIRST], "s1")]
 
 
-def test_an_outcome_that_is_told_again_is_proposed_once(shard: ShardReplica) -> None:
+def test_a_duplicate_outcome_is_proposed_once(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST], COMMITTED[FIRST])
     shard.pass_ticks(1)
     shard.receive(COMMITTED[FIRST])
@@ -77,14 +77,14 @@ WAITS: dict[str, Callable[[ShardReplica], None]] = {
 
 
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS.keys())
-def test_who_begins_to_wait_has_it_proposed(shard: ShardReplica, wait: Callable[[ShardReplica], None]) -> None:
+def test_a_new_waiter_triggers_the_delayed_ends(shard: ShardReplica, wait: Callable[[ShardReplica], None]) -> None:
     shard.receive(COMMITTED[FIRST])
     wait(shard)
     assert proposed(shard) == [("EndTxn", FIRST)]
 
 
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS.keys())
-def test_where_somebody_waits_already_it_is_proposed_at_once(
+def test_an_end_is_proposed_at_once_if_something_already_waits(
     shard: ShardReplica, wait: Callable[[ShardReplica], None]
 ) -> None:
     wait(shard)
@@ -92,20 +92,20 @@ def test_where_somebody_waits_already_it_is_proposed_at_once(
     assert proposed(shard) == [("EndTxn", FIRST)]
 
 
-def test_who_asks_up_to_where_all_is_closed_is_held_back_no_longer_than_by_the_log(shard: ShardReplica) -> None:
+def test_closing_a_timestamp_triggers_the_delayed_ends(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     shard.receive(AskClosed(GATEWAY_NODE, 9_000))
     assert proposed(shard) == [("EndTxn", FIRST)]
 
 
-def test_a_question_that_waits_for_nobody_hastens_nothing(shard: ShardReplica) -> None:
+def test_a_read_that_does_not_wait_leaves_the_ends_delayed(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     shard.receive(AskCatalog(1, GATEWAY_NODE), SnapshotRead(1, GATEWAY_NODE, 9_000, [select(3)], 10_000))
     assert proposed(shard) == []
 
 
-def test_who_will_bring_no_entry_is_nothing_to_wait_for(shard: ShardReplica) -> None:
-    """A step that is done and rests, and a read that is being confirmed."""
+def test_an_end_does_not_wait_for_transactions_that_need_no_entry(shard: ShardReplica) -> None:
+    """One transaction is idle between its steps, and the other is a read that is being confirmed."""
     shard.receive(COMMITTED[SECOND])
     shard.receive(step_of(THIRD, 1, select(3)))
     shard.receive(one_shard(new_id(9, "s1"), select(4)))
@@ -113,8 +113,8 @@ def test_who_will_bring_no_entry_is_nothing_to_wait_for(shard: ShardReplica) -> 
     assert proposed(shard) == [("EndTxn", SECOND), ("EndTxn", FIRST)]
 
 
-def test_when_the_last_of_the_others_leaves_what_waits_is_proposed(shard: ShardReplica) -> None:
-    """Its entry is on its way already, and nothing follows it."""
+def test_delayed_ends_are_proposed_when_the_last_running_transaction_ends(shard: ShardReplica) -> None:
+    """That transaction's entry is already proposed, and no other follows."""
     shard.receive(COMMITTED[SECOND])
     last = new_id(9, "s1")
     shard.receive(one_shard(last, update(3, 1)))
@@ -123,20 +123,20 @@ def test_when_the_last_of_the_others_leaves_what_waits_is_proposed(shard: ShardR
     assert [entry.txn for entry in shard.apply()] == [SECOND, last, FIRST]
 
 
-def test_a_refusal_that_is_logged_takes_them_along(shard: ShardReplica) -> None:
+def test_delayed_ends_are_proposed_before_a_logged_abort(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     shard.host.refusal = Unavailable("no room").info
     shard.receive(one_shard(new_id(9, "s1"), update(3, 1)))
     assert proposed(shard) == [("EndTxn", FIRST), ("AbortTxn", new_id(9, "s1"))]
 
 
-def test_before_the_leadership_is_handed_over_all_are_proposed(shard: ShardReplica) -> None:
+def test_delayed_ends_are_proposed_before_a_handover(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     shard.machine.conclude()
     assert proposed(shard) == [("EndTxn", FIRST)]
 
 
-def test_what_waits_goes_with_the_leadership_and_the_next_leader_asks(shard: ShardReplica) -> None:
+def test_the_next_leader_recovers_a_lost_delayed_end(shard: ShardReplica) -> None:
     shard.receive(COMMITTED[FIRST])
     successor = shard.restarted()
     assert set(successor.machine.state.prepared) == {FIRST, SECOND}

@@ -1,4 +1,4 @@
-"""Interactive transactions at a shard's leader: steps, what they keep, and what ends them (case C16)."""
+"""Tests the steps and aborts of interactive transactions on a shard's leader (case C16)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def prepare(number: int, keep: int = -1, term: int = TERM) -> Execute:
 
 
 def held(shard: ShardReplica) -> list[tuple[int, list[Any]]]:
-    """(number of the step, rows of its statements) of each answer since the last look."""
+    """Returns (step number, rows of each statement) for each new answer."""
     return [(answer.number, [rows.rows for rows in answer.rows]) for answer in shard.host.said(Held)]
 
 
@@ -54,7 +54,7 @@ def commit(shard: ShardReplica, number: int, keep: int = -1) -> None:
 # -- steps
 
 
-def test_each_step_sees_what_those_before_it_did_and_nothing_is_written_before_the_end() -> None:
+def test_each_step_sees_earlier_steps_and_nothing_is_written_before_the_commit() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10), select(1)))
     assert held(shard) == [(1, [[], [[1, 90]]])]
@@ -66,7 +66,7 @@ def test_each_step_sees_what_those_before_it_did_and_nothing_is_written_before_t
     assert (shard.balance(1), shard.balance(2), len(shard.locks)) == (80, 220, 0)
 
 
-def test_a_repeat_is_answered_as_it_was_and_an_older_step_not_at_all() -> None:
+def test_a_duplicate_of_the_last_step_is_answered_and_an_older_step_is_ignored() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10), select(1)))
     shard.receive(step(1, update(1, -10), select(1)))
@@ -75,7 +75,7 @@ def test_a_repeat_is_answered_as_it_was_and_an_older_step_not_at_all() -> None:
     assert held(shard) == [(2, [[[1, 90]]])]
 
 
-def test_what_is_not_kept_is_undone_and_its_locks_stay() -> None:
+def test_a_step_that_is_not_kept_is_undone_but_keeps_its_locks() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)), step(2, update(2, 5), saved=(1,)), step(3, select(1), select(2), keep=1))
     assert held(shard)[-1] == (3, [[[1, 90]], [[2, 200]]])
@@ -86,7 +86,7 @@ def test_what_is_not_kept_is_undone_and_its_locks_stay() -> None:
     assert (shard.balance(1), shard.balance(2)) == (100, 200)
 
 
-def test_a_row_that_came_and_went_and_came_again_is_one_row_in_the_end() -> None:
+def test_a_row_inserted_deleted_and_inserted_again_has_one_image() -> None:
     sql = {
         "insert": "INSERT INTO t2_1 (id, balance) VALUES (7, 70)",
         "delete": "DELETE FROM t2_1 WHERE id = 7",
@@ -108,7 +108,7 @@ def test_a_row_that_came_and_went_and_came_again_is_one_row_in_the_end() -> None
     assert (shard.balance(7), shard.balance(8)) == (70, 100)
 
 
-def test_a_statement_that_fails_leaves_nothing_and_is_told_when_the_leadership_is_confirmed() -> None:
+def test_a_failed_statement_changes_nothing_and_is_reported_after_a_quorum_round() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     shard.host.said(Held)
@@ -122,7 +122,7 @@ def test_a_statement_that_fails_leaves_nothing_and_is_told_when_the_leadership_i
     assert held(shard) == [(3, [[[1, 90]], [[2, 200]]])]
 
 
-def test_a_table_of_another_version_is_told_and_the_transaction_goes_on() -> None:
+def test_a_stale_plan_is_reported_and_the_transaction_continues() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10, version=7)))
     shard.host.answer_confirm()
@@ -134,11 +134,11 @@ def test_a_table_of_another_version_is_told_and_the_transaction_goes_on() -> Non
     assert STALE not in [refusal.cause for refusal in shard.host.said(Refused)]
 
 
-# -- who leads
+# -- changes of leader
 
 
 @pytest.mark.parametrize("late", [step(2, select(1)), prepare(2), prepare(2, term=2), step(3, select(1), keep=0)])
-def test_a_later_step_that_meets_another_leader_ends_it(late: Execute) -> None:
+def test_a_new_leader_refuses_a_later_step(late: Execute) -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     successor = shard.restarted()
@@ -148,8 +148,8 @@ def test_a_later_step_that_meets_another_leader_ends_it(late: Execute) -> None:
     assert (successor.proposals, len(successor.locks)) == ([], 0)
 
 
-def test_a_step_that_names_the_term_of_another_leader_ends_it() -> None:
-    """Its first step came again to this leader, which knows nothing of what the other one told."""
+def test_a_step_with_another_leaders_term_aborts_the_transaction() -> None:
+    """This leader got a duplicate of the first step, but the gateway used the other leader's answer."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     shard.host.said(Held)
@@ -160,7 +160,7 @@ def test_a_step_that_names_the_term_of_another_leader_ends_it() -> None:
     assert [refusal.cause for refusal in shard.host.said(Refused)] == [ENDED]
 
 
-def test_who_no_longer_leads_says_so() -> None:
+def test_a_deposed_leader_answers_not_leader() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     shard.machine.unlead()
@@ -169,8 +169,8 @@ def test_who_no_longer_leads_says_so() -> None:
     assert [refusal.cause for refusal in shard.host.said(Refused)] == [NOT_LEADER]
 
 
-def test_a_prepared_one_is_as_any_other() -> None:
-    """A repeat of its last step is answered from the record, by a new leader too."""
+def test_a_prepared_interactive_transaction_survives_a_change_of_leader() -> None:
+    """The new leader answers a duplicate of the last step from the record."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)), prepare(2))
     shard.apply()
@@ -190,10 +190,10 @@ def test_a_first_step_that_is_late_is_refused() -> None:
     assert [refusal.cause for refusal in shard.host.said(Refused)] == [TOO_LATE]
 
 
-# -- what ends it
+# -- aborts
 
 
-def test_an_older_one_that_waits_ends_it_between_its_steps() -> None:
+def test_an_older_waiter_aborts_a_transaction_between_its_steps() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     shard.host.said(Held)
@@ -204,7 +204,7 @@ def test_an_older_one_that_waits_ends_it_between_its_steps() -> None:
     assert [each.cause for each in shard.host.said(Refused)] == [WOUNDED]
 
 
-def test_a_younger_one_waits_until_it_is_over() -> None:
+def test_a_younger_transaction_waits_until_the_interactive_one_ends() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)), execute(YOUNGER, update(1, 1)))
     assert shard.locks.is_waiting(YOUNGER)
@@ -214,7 +214,7 @@ def test_a_younger_one_waits_until_it_is_over() -> None:
     assert [(refusal.txn, refusal.cause) for refusal in shard.host.said(Refused)] == 2 * [(TXN, ENDED)]
 
 
-def test_an_abort_that_comes_while_an_error_is_confirmed_ends_it() -> None:
+def test_an_abort_during_the_confirmation_of_an_error_ends_the_transaction() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -1_000)))
     shard.receive(Outcome(TXN, False, 0, "c1"))
@@ -224,8 +224,8 @@ def test_an_abort_that_comes_while_an_error_is_confirmed_ends_it() -> None:
     assert shard.host.said(Held) == []
 
 
-def test_its_gateway_is_asked_and_ends_it_when_it_knows_nothing_of_it() -> None:
-    """C16: its gateway was started again, and nobody will go on with it."""
+def test_a_transaction_unknown_to_its_gateway_is_aborted() -> None:
+    """C16: the gateway has restarted, so the transaction will never continue."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     shard.pass_ticks(ASK_TICKS)
@@ -236,8 +236,8 @@ def test_its_gateway_is_asked_and_ends_it_when_it_knows_nothing_of_it() -> None:
     assert len(shard.locks) == 0
 
 
-def test_a_gateway_that_is_silent_ends_it() -> None:
-    """C16: or its machine is gone."""
+def test_a_transaction_with_a_silent_gateway_is_aborted() -> None:
+    """C16: the gateway's machine is gone."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     shard.pass_ticks(SILENT_TICKS - 1)
@@ -246,8 +246,8 @@ def test_a_gateway_that_is_silent_ends_it() -> None:
     assert len(shard.locks) == 0
 
 
-def test_a_gateway_that_says_so_keeps_it_open_for_as_long_as_it_wants() -> None:
-    """C16: how long its client rests is for the gateway to see; it may be busy at other shards."""
+def test_a_transaction_stays_open_while_its_gateway_confirms_it() -> None:
+    """C16: only the gateway can judge whether the client is idle, because it may be busy on other shards."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     ticks = shard.host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
@@ -258,8 +258,8 @@ def test_a_gateway_that_says_so_keeps_it_open_for_as_long_as_it_wants() -> None:
     assert held(shard)[-1] == (2, [[[1, 90]]])
 
 
-def test_a_late_copy_of_the_first_step_opens_another_one_that_no_later_step_goes_on_with() -> None:
-    """What the first opening read and locked is gone. (Its refusal is forgotten after ten thousand others.)"""
+def test_later_steps_cannot_continue_a_transaction_reopened_by_a_late_duplicate() -> None:
+    """The first opening's reads and locks are gone. Its refusal is evicted from the cache after 10,000 others."""
     shard = ShardReplica()
     shard.receive(step(1, select(1)))
     shard.receive(execute(OLDER, update(1, 1)))
@@ -276,7 +276,7 @@ def test_a_late_copy_of_the_first_step_opens_another_one_that_no_later_step_goes
     assert len(shard.locks) == 0
 
 
-def test_a_step_that_goes_on_from_what_is_not_kept_ends_it() -> None:
+def test_a_step_that_builds_on_a_discarded_step_aborts_the_transaction() -> None:
     shard = ShardReplica()
     shard.receive(*(step(number, update(1, -10)) for number in (1, 2, 3)), step(4, select(1), keep=1))
     assert [refusal.cause for refusal in shard.host.said(Refused)] == [ENDED]

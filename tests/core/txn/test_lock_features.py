@@ -1,8 +1,8 @@
-"""Every kind of statement and of condition with the locks that it takes, who waits for it and who does not.
+"""Lists each kind of statement and condition with its locks, and with the statements that it does and does not block.
 
-`FEATURES` is the list. A statement that the planner learns stands in it, or a test here names what is missing: the
-statements of PostgreSQL that have no entry are in `REFUSED`, and must be refused; each way to name rows must stand here
-for each kind of statement; and the simulator must draw it (tests/sim/schemas.py, operations.py).
+Every statement that the planner supports must be in `FEATURES`, and the tests here report gaps. PostgreSQL's other
+statements are in `REFUSED`. Each way to select rows needs an entry for each kind of statement, and the simulator must
+generate it (tests/sim/schemas.py, operations.py).
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ FIRST, SECOND = new_id(5), new_id(9)
 
 @dataclass(frozen=True)
 class Feature:
-    """A statement on the rows of SqlShard, what it holds when it has been evaluated, and statements of a younger
-    transaction that wait for it, and that do not."""
+    """Describes a statement on SqlShard's rows, its locks after the evaluation, and which statements of a younger
+    transaction it `blocks` and `passes`."""
 
     sql: str
     held: str
@@ -52,12 +52,12 @@ READ, SET, CUT = "SELECT d FROM lines WHERE ", "UPDATE lines SET d = 1 WHERE ", 
 PUT_1_1_Z, PUT_1_2_Z, PUT_1_4_Z, PUT_2_1_Z, PUT_3_1_Z = (
     f"INSERT INTO lines VALUES ({a}, {b}, 'z', 0)" for a, b in ((1, 1), (1, 2), (1, 4), (2, 1), (3, 1))
 )
-# The second would find its new place taken, unless who deletes the row there comes first.
+# The second statement collides with an existing row, unless that row is deleted first.
 MOVE_TO_1_1_W, MOVE_TO_1_1_X = (f"UPDATE lines SET b = 1, c = '{c}' WHERE {IN_1_2_X}" for c in "wx")
 EVERYTHING = ("SELECT count(*) FROM lines", "UPDATE lines SET d = 2", "DELETE FROM lines WHERE d = 7")
 
 FEATURES = {
-    # A full key: others of the same prefix are free, who looks at the prefix is not.
+    # A full key leaves the other keys of its prefix free, but conflicts with statements on the whole prefix.
     "select key": Feature(
         READ + IN_1_1_X, "IS, IS 1, IS 1 1, S 1 1 x", (SET + IN_1_1_X, CUT + IN_1_1_X), (READ + IN_1_1_X, PUT_1_1_Z)
     ),
@@ -94,7 +94,7 @@ FEATURES = {
         (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1 AND b = 1"),
         (READ + "a = 1 AND b = 2", PUT_1_2_Z),
     ),
-    # The first columns of the key: what begins with them, there or not, and nothing else.
+    # A key prefix locks exactly the keys that begin with it, whether or not their rows exist.
     "select prefix": Feature(
         READ + "a = 1 AND b = 1",
         "IS, IS 1, S 1 1",
@@ -131,13 +131,13 @@ FEATURES = {
         ("INSERT INTO lines VALUES (3, 2, 'x', 0)", READ + "a = 2 AND b = 2"),
         (PUT_3_1_Z, PUT_2_1_Z, READ + "a = 2 AND b = 1"),
     ),
-    # What names no first columns: all of the table on the shard.
+    # A condition without a key prefix locks the whole table on the shard.
     "select table": Feature(READ + "b = 1", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1", EVERYTHING[0])),
     "update table": Feature(
         SET + "d = 9", "SIX, IX 1, IX 1 3, X 1 3 x", (PUT_3_1_Z, READ + "a = 1", EVERYTHING[0]), (READ + "a = 2",)
     ),
     "delete table": Feature(CUT + "b > 7", "SIX", (PUT_3_1_Z, SET + IN_1_1_X, EVERYTHING[0]), (READ + "a = 1",)),
-    # A key column that changes: the old place and the new, there or not.
+    # Changing a key column locks the old and the new key, whether or not their rows exist.
     "update of a key column": Feature(
         "UPDATE lines SET c = 'z' WHERE " + IN_1_1_X,
         "IX, IX 1, SIX 1 1, X 1 1 x, X 1 1 z",
@@ -156,12 +156,12 @@ FEATURES = {
         (PUT_3_1_Z, READ + "a = 3", READ + "a = 1"),
         (READ + "a = 2", SET + IN_1_1_X),
     ),
-    # Definitions: everything.
+    # DDL locks the whole table.
     "ddl AddColumns": Feature("ALTER TABLE lines ADD COLUMN e INT", "X", (READ + "a = 1", PUT_3_1_Z), ()),
     "ddl DropTable": Feature("DROP TABLE lines", "X", (READ + IN_1_1_X, SET + "a = 1"), ()),
     "ddl CreateTable": Feature("CREATE TABLE other (a INT PRIMARY KEY)", "X", (), (PUT_3_1_Z, EVERYTHING[0])),
     "select no table": Feature("SELECT 1", "", (), EVERYTHING),
-    # Rows that are read to be written: as an UPDATE, and as a read, but also against snapshots of nobody.
+    # FOR UPDATE locks like an UPDATE, and FOR SHARE like a read.
     "select key for update": Feature(
         READ + IN_1_1_X + " FOR UPDATE", "IX, IX 1, IX 1 1, X 1 1 x", (READ + IN_1_1_X, SET + "a = 1"), (PUT_1_1_Z,)
     ),
@@ -202,7 +202,7 @@ FEATURES = {
         READ + "a = 1 AND b IN (1, 2) FOR SHARE", "IS, IS 1, S 1 1, S 1 2", (PUT_1_1_Z, PUT_1_2_Z), (PUT_1_4_Z,)
     ),
     "select table for share": Feature(READ + "b = 1 FOR SHARE", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1",)),
-    # What it finds and nothing else: who comes to other rows passes, also where it looked.
+    # SKIP LOCKED locks only the rows that it finds. Other rows stay free, even within the searched range.
     "select for update skip locked": Feature(
         READ + "a = 1 AND b = 1 FOR UPDATE SKIP LOCKED",
         "IX, IX 1, IX 1 1, X 1 1 x, X 1 1 y",
@@ -214,8 +214,8 @@ FEATURES = {
     ),
 }
 
-# What PostgreSQL has and the planner refuses. Who teaches it one of these takes it out here and gives it an entry above
-# with its locks and who waits for it, and has the simulator draw it.
+# PostgreSQL supports these, and the planner refuses them. When you implement one, move it to FEATURES and make the
+# simulator generate it.
 REFUSED = {
     "INSERT of a query": "INSERT INTO lines SELECT * FROM lines",
     "INSERT without VALUES": "INSERT INTO lines DEFAULT VALUES",
@@ -259,7 +259,7 @@ REFUSED = {
 
 
 def shape_of(made: Plan, params: Params) -> str:
-    """The kind of a statement and the way it names rows, as its locks show it."""
+    """Returns the statement's kind and how it selects rows, judging by its locks."""
     if isinstance(made, DdlPlan):
         return f"ddl {type(made.ddl).__name__}" if made.ddl is not None else "ddl that has nothing to do"
     if isinstance(made, InsertPlan):
@@ -296,7 +296,7 @@ SHAPES = {f"{kind} {where}" for kind in ("select", "update", "delete") for where
 
 
 def waits(shard: SqlShard, sql: str) -> bool:
-    """Does a younger transaction of this statement wait for FIRST, and is it done otherwise? It leaves nothing."""
+    """Returns whether a younger transaction with this statement waits for FIRST. Checks that it runs otherwise."""
     shard.ask(SECOND, sql)
     is_waiting: bool = shard.locks.is_waiting(SECOND)
     done = [entry.txn for entry in shard.proposals] == [SECOND] or bool(shard.host.confirms)
@@ -330,8 +330,8 @@ def test_a_snapshot_waits_for_a_writer_in_flight_exactly_if_a_locked_read_would(
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_has_no_entry_here_is_refused(name: str) -> None:
-    """If this fails, the planner has learnt it: it needs an entry in FEATURES."""
+def test_a_statement_without_an_entry_is_refused(name: str) -> None:
+    """If this fails, the planner now supports the statement, which needs an entry in FEATURES."""
     with pytest.raises(BadRequest):
         plan(REFUSED[name], SqlShard())
 
@@ -340,41 +340,40 @@ def test_every_kind_of_statement_has_an_entry_for_each_way_to_name_rows() -> Non
     assert set(get_args(Route)) == {ByKey, OneShard}, "a new way to name rows: give it features"
     shard = SqlShard()
     shown = {shape_of(plan(feature.sql, shard), []) for feature in FEATURES.values()}
-    assert SHAPES - shown == set(), "shapes without an entry"
-    assert shown - SHAPES == set(), "a shape of an entry that is not listed"
+    assert SHAPES - shown == set(), "these shapes have no entry"
+    assert shown - SHAPES == set(), "these shapes are missing from SHAPES"
 
 
 def test_the_simulator_draws_every_shape() -> None:
-    """But for a statement that reads no rows, and SKIP LOCKED by who only reads. It draws until it has, as its seeds
-    do."""
+    """Draws until every shape has appeared, except SELECT without a table and FOR SHARE SKIP LOCKED."""
     rng = random.Random()
     missing = SHAPES - {"select no table", "select for share skip locked"} - _of_extras(Mix(rng, 3)) - _of_sessions()
-    for _ in range(20_000):  # the rarest comes once in some thousand
+    for _ in range(20_000):  # the rarest shape appears once in a few thousand draws
         table = draw_table(rng, "drawn", 3)
         made = plan(table.sql, Tables())
         drawn = [each for several in Author(rng, [table]).transactions(3) for each in several]
         missing -= {shape_of(made, []), *(shape_of(plan(each.sql, Tables(made)), each.params) for each in drawn)}
         if not missing:
             break
-    assert missing == set(), "shapes that no workload has"
+    assert missing == set(), "no workload has these shapes"
 
 
 def _of_extras(mix: Mix) -> set[str]:
-    """Of the tables that come, grow and go."""
+    """Returns the shapes of the workload that creates, alters and drops tables."""
     made = plan(statement("create", [EXTRAS[0]]).sql, Tables())
     steps = [step for _ in range(400) for step in mix.extra() if step[1][0] == EXTRAS[0] and step[0] != "create"]
     return {shape_of(plan(each.sql, Tables(made)), each.params) for each in (statement(*step) for step in steps)}
 
 
 def _of_sessions() -> set[str]:
-    """Of the accounts, in interactive transactions."""
+    """Returns the shapes of the interactive transactions on accounts."""
     made = plan(SCHEMA[0], Tables())
     asked = [statement(word, [1]) for word in ("hold", "grab", "share", "pick", "claim")]
     return {shape_of(plan(each.sql, Tables(made)), each.params) for each in asked}
 
 
 class Tables:
-    """A catalog of what these plans create."""
+    """Serves as a catalog of the tables that these plans create."""
 
     def __init__(self, *made: Plan) -> None:
         self.version = 1

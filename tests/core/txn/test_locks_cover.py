@@ -1,8 +1,8 @@
-"""What a statement's answer depends on is locked: its rows, its images and its error, whatever way the engine goes.
+"""A statement locks everything that its rows, images or error depend on, whichever query plan SQLite uses.
 
-Tables and statements are those that the simulator draws (tests/sim/schemas.py). Beside each statement the rows that
-could be there are made, taken away and changed, one after the other; whenever that changes the answer, the locks of the
-statement and those of who wrote the row must conflict, whichever of the two comes first.
+The simulator generates the tables and statements (tests/sim/schemas.py). For each statement, every possible row is
+inserted, deleted and updated in turn. Whenever that changes the answer, the locks of the statement and of the writer
+must conflict, in either order.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TABLES = 100
 FIRST, SECOND = new_id(5), new_id(9)
 Held = dict[Node, int]
 
-# Statements that divide by what a row holds, and name by their keys other rows than (1, 1), which holds a 0.
+# These statements divide by a column, and their keys exclude the row (1, 1), in which that column is 0.
 BY_B = "CREATE TABLE pairs (a INT, b INT, d INT, PRIMARY KEY (a, b)) SHARD BY (b)"
 PAIRS = "INSERT INTO pairs VALUES (1, 1, 0), (2, 1, 5), (3, 1, 5)"
 DIVIDES = "SELECT * FROM pairs WHERE 2 / d > 0 AND "
@@ -50,17 +50,17 @@ ELSEWHERE = {
 
 
 class Answer(NamedTuple):
-    """Of a statement in one state of the table: the error or rows and changes, the same of a snapshot, and its locks;
-    `planned` are those it has before it is evaluated, which are all that a snapshot waits by."""
+    """Holds a statement's result with locks and as a snapshot, for one state of the table. `held` are all its locks.
+    `planned` are those taken before the evaluation, and a snapshot uses only these to decide whether to wait."""
 
-    told: str
+    result: str
     snapshot: str
     held: Held
     planned: Held
 
 
 class Drawn:
-    """A table of one shard with some rows, and who asks it."""
+    """Holds a random table with some rows on one shard, and a generator of statements for it."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -73,7 +73,7 @@ class Drawn:
         self.ts = 10
 
     def statement(self, part: str) -> str:
-        """One that has this part."""
+        """Returns a random statement that contains `part`."""
         while True:
             found = [each.sql for several in self.author.transactions(2) for each in several if part in each.sql]
             if found:
@@ -82,9 +82,9 @@ class Drawn:
     def answer(self, sql: str) -> Answer:
         fragment = self.shard.fragment(sql)
         found = self.engine.evaluate([fragment])
-        told = repr(found.error or (found.rows, [(image.old_key, image.row) for image in found.images]))
+        result = repr(found.error or (found.rows, [(image.old_key, image.row) for image in found.images]))
         planned = dict(bounded({}, joined(fragment)))
-        return Answer(told, self._snapshot(fragment), self.locked(planned, found.images), planned)
+        return Answer(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
 
     def _snapshot(self, fragment: Fragment) -> str:
         if fragment.writes:
@@ -101,7 +101,7 @@ class Drawn:
         return held
 
     def write(self, sql: str) -> Held:
-        """Carries it out; its locks, none if it changes nothing."""
+        """Applies a write and returns its locks, or none if it changed nothing."""
         fragment = self.shard.fragment(sql)
         found = self.engine.evaluate([fragment])
         if found.error is not None or not found.images:
@@ -111,7 +111,7 @@ class Drawn:
         return self.locked(dict(bounded({}, joined(fragment))), found.images)
 
     def writes(self) -> list[str]:
-        """Of every row that could be there, in any order."""
+        """Returns a DELETE, an INSERT and an UPDATE for every possible row, in random order."""
         name, numbers = self.table.name, self.table.numbers
         found = []
         for key in product(*self.table.keys.values()):
@@ -139,7 +139,9 @@ def conflict(one: Held, other: Held) -> bool:
 
 
 @pytest.mark.parametrize("nodes", [3, 1_000])
-def test_whatever_changes_an_answer_waits_for_it(monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
+def test_every_write_that_changes_an_answer_conflicts_with_its_locks(
+    monkeypatch: pytest.MonkeyPatch, nodes: int
+) -> None:
     monkeypatch.setattr(binding, "MAX_KEYS", nodes)
     monkeypatch.setattr(evaluated, "MAX_LOCKS", nodes)
     rng = random.Random()
@@ -151,8 +153,8 @@ def test_whatever_changes_an_answer_waits_for_it(monkeypatch: pytest.MonkeyPatch
         for write in drawn.writes():
             written = drawn.write(write)
             after = drawn.answer(sql)
-            words = f"{drawn.table.sql}: {sql}: {before.told} and {after.told} beside {write}"
-            if before.told != after.told:
+            words = f"{drawn.table.sql}: {sql}: {before.result} and {after.result} beside {write}"
+            if before.result != after.result:
                 assert conflict(before.held, written), words
                 assert conflict(after.held, written), words
                 changed += 1
@@ -172,11 +174,11 @@ def test_a_row_that_is_not_locked_gives_no_error(name: str) -> None:
     shard.ask(SECOND, "UPDATE pairs SET d = 1 WHERE a = 1 AND b = 1")
     assert [entry.txn for entry in shard.proposals] == [SECOND]
     shard.ask(FIRST, sql)
-    assert not shard.locks.is_waiting(FIRST), "the row is in flight, and not what the statement names"
+    assert not shard.locks.is_waiting(FIRST), "the statement does not name the locked row"
     assert shard.engine.evaluate([shard.fragment(sql)]).error is None
     if sql.startswith("SELECT"):
         shard.receive(SnapshotRead(1, GATEWAY_NODE, 1 << 62, [shard.fragment(sql)], 10_000))
-        while shard.host.confirms:  # that of the locked read comes first
+        while shard.host.confirms:  # the locking read's round comes first
             shard.host.answer_confirm()
         shard.host.run_jobs()
         assert shard.host.said(SnapshotRefused) == []
@@ -184,7 +186,7 @@ def test_a_row_that_is_not_locked_gives_no_error(name: str) -> None:
 
 
 @pytest.mark.parametrize("sql", [DIVIDES + "a = 1", DIVIDES + "a IN (2, 1) AND a IN (1, 3)", DIVIDES + "d = 0"])
-def test_a_row_that_is_named_and_fails_is_told(sql: str) -> None:
+def test_an_error_in_a_selected_row_is_reported(sql: str) -> None:
     shard = SqlShard(BY_B, PAIRS)
     error = shard.engine.evaluate([shard.fragment(sql)]).error
     assert error is not None

@@ -1,4 +1,4 @@
-"""A one-shard transaction at its home: one entry commits it; fences and fates (cases C12, C17)."""
+"""Tests how a home shard commits a transaction with one entry, and answers fences and fates (cases C12, C17)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OLD, TXN, YOUNG = (new_id(counter, "s1") for counter in (1, 2, 3))
 
 
 def asking(*more: bytes) -> ShardReplica:
-    """TXN holds its locks and has asked the oracle."""
+    """Returns a leader on which TXN holds its locks and waits for the oracle."""
     shard = ShardReplica()
     shard.receive(one_shard(TXN, update(1, -10)))
     assert len(shard.host.askers) == 1
@@ -51,8 +51,8 @@ def fate(shard: ShardReplica, fence: bool = False, txn: bytes = TXN) -> list[Fat
 # -- the commit
 
 
-def test_c12_one_entry_commits_and_the_answer_leaves_when_it_is_applied() -> None:
-    """C12: no prepare, no doubt."""
+def test_c12_one_entry_commits_and_the_answer_is_sent_when_it_is_applied() -> None:
+    """C12: without a prepare, the shard is never in doubt."""
     shard = asking()
     assert (shard.proposals, shard.host.is_silent) == ([], True)
     shard.host.answer_timestamp(50)
@@ -86,7 +86,7 @@ def test_the_oracle_is_asked_only_with_all_locks_held() -> None:
     assert shard.locks.held_by(YOUNG)
 
 
-def test_the_next_one_sees_what_the_one_before_it_committed() -> None:
+def test_a_waiting_transaction_sees_the_previous_commit() -> None:
     shard = asking(YOUNG)
     shard.host.answer_timestamp(50)
     shard.apply()
@@ -97,8 +97,8 @@ def test_the_next_one_sees_what_the_one_before_it_committed() -> None:
 
 
 @pytest.mark.parametrize("applied", [False, True])
-def test_c12_a_crash_leaves_all_of_it_or_nothing(applied: bool) -> None:
-    """C12: before and after the entry is chosen; the new leader answers a repeat either way."""
+def test_c12_a_commit_is_atomic_across_a_crash(applied: bool) -> None:
+    """C12: the leader crashes before or after the entry is chosen. The new leader answers a duplicate either way."""
     shard = asking()
     shard.host.answer_timestamp(50)
     if applied:
@@ -114,8 +114,8 @@ def test_c12_a_crash_leaves_all_of_it_or_nothing(applied: bool) -> None:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_repeat_of_what_changed_nothing_is_told_the_time_of_its_rows(restarted: bool) -> None:
-    """The rows are those of its end, not of the time at which they are asked for again."""
+def test_a_duplicate_of_a_write_that_changed_nothing_gets_the_original_token(restarted: bool) -> None:
+    """The result dates from the original execution, not from the duplicate."""
     shard = committed()
     missing = update(99, -10)
     shard.receive(one_shard(YOUNG, missing))
@@ -123,8 +123,8 @@ def test_a_repeat_of_what_changed_nothing_is_told_the_time_of_its_rows(restarted
     shard.receive(one_shard(OLD, update(1, -1)))
     shard.host.answer_timestamp(60)
     shard.apply()
-    told = [(finished.commit_ts, finished.seen_ts) for finished in shard.host.said(Finished)]
-    assert told == [(50, 50), (0, 50), (60, 60)]
+    reported = [(finished.commit_ts, finished.seen_ts) for finished in shard.host.said(Finished)]
+    assert reported == [(50, 50), (0, 50), (60, 60)]
     shard = shard.restarted() if restarted else shard
     shard.receive(one_shard(YOUNG, missing))
     assert [(finished.commit_ts, finished.seen_ts) for finished in shard.host.said(Finished)][-1] == (0, 50)
@@ -140,8 +140,8 @@ def test_c17_a_repeat_after_the_commit_gets_the_same_answer_and_no_second_execut
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_repeat_of_what_failed_is_told_the_same_error(restarted: bool) -> None:
-    """Its first answer was lost: "aborted" would say less than what was wrong."""
+def test_a_duplicate_of_a_failed_request_gets_the_same_error(restarted: bool) -> None:
+    """The first answer was lost, and a plain "aborted" would hide the cause."""
     shard = ShardReplica()
     for number in range(2):
         shard.receive(one_shard(TXN, update(1, -1_000)))
@@ -160,7 +160,7 @@ def test_a_repeated_commit_entry_takes_effect_once() -> None:
     assert shard.balance(1) == 90
 
 
-def test_a_one_shard_commit_of_what_is_prepared_stops_the_replica() -> None:
+def test_a_one_shard_commit_of_a_prepared_id_stops_the_replica() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
     shard.apply()
@@ -168,7 +168,7 @@ def test_a_one_shard_commit_of_what_is_prepared_stops_the_replica() -> None:
         shard.append(encode(CommitTxn(TXN, [], [], [], 50)))
 
 
-def test_who_wrote_nothing_draws_no_timestamp_and_waits_for_a_read_index() -> None:
+def test_a_read_draws_no_timestamp_and_waits_for_a_read_index() -> None:
     shard = committed()
     shard.host.said(Finished)
     shard.receive(one_shard(YOUNG, select(1)))
@@ -181,7 +181,7 @@ def test_who_wrote_nothing_draws_no_timestamp_and_waits_for_a_read_index() -> No
 
 
 def test_a_write_that_changed_nothing_is_recorded_so_that_a_late_copy_changes_nothing_either() -> None:
-    """C17: the copy comes when it would find the row; it is answered as the first was."""
+    """C17: the duplicate would now find a row, but gets the original answer."""
     shard = ShardReplica()
     nothing = update(9, -10)
     shard.receive(one_shard(TXN, nothing))
@@ -202,14 +202,14 @@ def test_a_read_without_a_confirmed_round_is_not_answered() -> None:
     assert (shard.host.said(Finished), [r.cause for r in shard.host.said(Refused)]) == ([], [NOT_LEADER])
 
 
-# -- ended before it was appended
+# -- aborts before the entry is appended
 
 
-def test_wounded_while_asking_the_abort_is_logged_before_the_refusal_leaves() -> None:
+def test_a_wound_while_waiting_for_the_oracle_is_logged_before_it_is_reported() -> None:
     shard = asking(OLD)
     assert [type(entry) for entry in shard.proposals] == [AbortTxn]
     assert shard.host.said(Refused) == []
-    assert len(shard.host.askers) == 2, "the older one has the locks and asks"
+    assert len(shard.host.askers) == 2, "the older transaction now has the locks and asks the oracle"
     shard.apply()
     assert [(r.txn, r.cause, r.winner) for r in shard.host.said(Refused)] == [(TXN, WOUNDED, OLD)]
 
@@ -226,7 +226,7 @@ def test_a_timestamp_that_comes_after_the_wound_is_thrown_away() -> None:
     assert (shard.proposals, shard.balance(1)) == ([], 99)
 
 
-def test_what_was_wounded_is_aborted_for_every_later_leader() -> None:
+def test_a_wounded_transaction_stays_aborted_under_later_leaders() -> None:
     shard = asking(OLD)
     shard.apply()
     shard = shard.restarted()
@@ -244,8 +244,8 @@ def test_an_appended_commit_is_not_wounded() -> None:
     assert shard.host.said(Finished)[0].txn == TXN
 
 
-def test_no_oracle_by_the_deadline_is_an_abort_that_is_logged_first() -> None:
-    """Case O14."""
+def test_a_timeout_while_waiting_for_the_oracle_is_logged_before_it_is_reported() -> None:
+    """Covers case O14."""
     shard = ShardReplica()
     shard.receive(one_shard(TXN, update(1, -10), timeout_ms=200))
     shard.pass_ticks(4)
@@ -257,7 +257,7 @@ def test_no_oracle_by_the_deadline_is_an_abort_that_is_logged_first() -> None:
 
 
 @pytest.mark.parametrize(("fragment", "cause"), [(update(1, -1000), FAILED), (update(1, 1, version=9), STALE)])
-def test_what_fails_is_logged_as_aborted_before_it_is_said(fragment: object, cause: int) -> None:
+def test_a_failure_is_logged_before_it_is_reported(fragment: object, cause: int) -> None:
     shard = ShardReplica()
     shard.receive(one_shard(TXN, fragment))  # type: ignore[arg-type]
     assert shard.host.is_silent
@@ -280,7 +280,7 @@ def test_a_full_shard_logs_the_abort_so_that_a_later_copy_cannot_commit() -> Non
     assert (shard.host.askers, shard.proposals, shard.balance(1)) == ([], [], 100)
 
 
-def test_a_full_shard_refuses_a_part_of_several_without_an_entry() -> None:
+def test_a_full_shard_refuses_a_prepare_without_an_entry() -> None:
     """Its gateway never proposes commit, so nothing needs to be remembered."""
     shard = ShardReplica()
     shard.host.refusal = Unavailable("no room").info
@@ -293,13 +293,13 @@ def test_a_full_shard_refuses_a_part_of_several_without_an_entry() -> None:
 
 
 def test_c17_the_fate_of_a_committed_id_is_known_at_its_home() -> None:
-    """C17: also at a later leader."""
+    """C17: a later leader knows it too."""
     shard = committed()
     known = [FateKnown(1, TXN, COMMITTED, 50, "")]
     assert fate(shard) == fate(shard, fence=True) == fate(shard.restarted()) == known
 
 
-def test_a_fate_is_told_only_after_a_round_that_proves_the_leadership() -> None:
+def test_a_fate_is_reported_only_after_a_quorum_round() -> None:
     shard = committed()
     shard.receive(AskFate(1, TXN, GATEWAY_NODE, False))
     assert shard.host.said(FateKnown) == []
@@ -325,7 +325,7 @@ def test_a_fence_goes_through_the_log_before_it_is_answered() -> None:
     assert len(shard.locks) == 0
 
 
-def test_a_fence_ends_one_that_still_asks_the_oracle() -> None:
+def test_a_fence_aborts_a_transaction_that_waits_for_the_oracle() -> None:
     shard = asking()
     fate(shard, fence=True)
     shard.apply()
@@ -335,7 +335,7 @@ def test_a_fence_ends_one_that_still_asks_the_oracle() -> None:
 
 
 @pytest.mark.parametrize("fence_first", [True, False])
-def test_of_a_fence_and_a_commit_the_first_in_the_log_counts(fence_first: bool) -> None:
+def test_the_log_order_decides_between_a_fence_and_a_commit(fence_first: bool) -> None:
     shard = asking()
     shard.host.answer_timestamp(50)
     fate(shard, fence=True)
@@ -349,7 +349,7 @@ def test_of_a_fence_and_a_commit_the_first_in_the_log_counts(fence_first: bool) 
     assert (shard.balance(1), len(shard.locks)) == (100 if fence_first else 90, 0)
 
 
-def test_a_fence_behind_a_prepare_changes_nothing() -> None:
+def test_a_fence_after_a_prepare_changes_nothing() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
     assert [type(entry) for entry in shard.apply()] == [PrepareTxn]

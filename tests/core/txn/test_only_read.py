@@ -1,4 +1,4 @@
-"""Interactive transactions that wrote nowhere: each shard confirms their locks, and no entry is written."""
+"""A read-only interactive transaction ends without an entry, once each shard has confirmed its locks."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def confirm(number: int = 2, keep: int = -1, term: int = TERM) -> Execute:
 
 
 def reading(*fragments: Fragment) -> ShardReplica:
-    """A leader that holds what TXN has read: account 1, unless others are named."""
+    """Returns a leader on which TXN has run these fragments, or has read account 1."""
     shard = ShardReplica()
     shard.receive(step(1, *(fragments or (select(1),))))
     assert len(shard.host.said(Held)) == 1
     return shard
 
 
-def test_it_is_confirmed_by_a_round_begun_after_the_message_with_its_locks_held_and_writes_no_entry() -> None:
+def test_a_new_round_confirms_the_held_locks_without_an_entry() -> None:
     shard = reading()
     assert shard.host.confirms == []
     shard.receive(confirm())
@@ -70,8 +70,8 @@ def test_it_is_confirmed_by_a_round_begun_after_the_message_with_its_locks_held_
     assert (steps.RELEASED, TXN, None) in shard.host.noted
 
 
-def test_its_token_is_what_was_applied_when_its_last_step_was_done() -> None:
-    """A later one, which it has not seen, may be in conflict with what it read elsewhere."""
+def test_the_session_token_dates_from_the_last_step() -> None:
+    """A later commit, which the transaction has not seen, may conflict with its reads on other shards."""
     shard = reading()
     before = shard.machine.state.largest_ts
     shard.append(encode(PrepareTxn(OTHER, ids.age_of(OTHER), GATEWAY_NODE, [], [], [], 0)))
@@ -82,7 +82,7 @@ def test_its_token_is_what_was_applied_when_its_last_step_was_done() -> None:
     assert [answer.seen_ts for answer in shard.host.said(Finished)] == [before]
 
 
-def test_a_repeat_is_answered_once_more_and_begins_no_other_round() -> None:
+def test_a_duplicate_confirm_is_answered_without_a_new_round() -> None:
     shard = reading()
     shard.receive(confirm(), confirm())
     shard.host.answer_confirm()
@@ -91,7 +91,7 @@ def test_a_repeat_is_answered_once_more_and_begins_no_other_round() -> None:
     assert (len(shard.host.said(Finished)), shard.host.confirms) == (1, [])
 
 
-def test_a_late_copy_of_its_first_step_opens_nothing_at_the_leader_that_released_it() -> None:
+def test_a_late_first_step_does_not_reopen_a_released_transaction() -> None:
     shard = reading()
     shard.receive(confirm())
     shard.host.answer_confirm()
@@ -100,8 +100,8 @@ def test_a_late_copy_of_its_first_step_opens_nothing_at_the_leader_that_released
     assert (shard.host.said(Held), len(shard.locks)) == ([], 0)
 
 
-def test_a_repeat_where_it_is_forgotten_is_refused() -> None:
-    """Nobody was told anything yet, for its gateway still asks: it gives it up."""
+def test_a_duplicate_confirm_is_refused_once_the_answer_is_forgotten() -> None:
+    """The gateway is still asking, so it has reported nothing and can abort."""
     shard = reading()
     shard.receive(confirm())
     shard.host.answer_confirm()
@@ -111,21 +111,21 @@ def test_a_repeat_where_it_is_forgotten_is_refused() -> None:
     assert [(each.cause, each.error.sqlstate) for each in shard.host.said(Refused) if each.error] == [(ENDED, "40001")]
 
 
-@pytest.mark.parametrize("is_told", [True, False])
-def test_a_leader_that_is_none_any_more_confirms_nothing(is_told: bool) -> None:
-    """Whichever it learns first: that its round fails, or that it is over."""
+@pytest.mark.parametrize("round_fails_first", [True, False])
+def test_a_deposed_leader_confirms_nothing(round_fails_first: bool) -> None:
+    """The leader may first see its round fail, or first lose its leadership."""
     shard = reading()
     shard.receive(confirm())
-    if is_told:
+    if round_fails_first:
         shard.host.answer_confirm(False)
     shard.machine.unlead()
-    if not is_told:
+    if not round_fails_first:
         shard.host.answer_confirm(True)
     assert shard.host.said(Finished) == []
     assert [each.cause for each in shard.host.said(Refused)] == [NOT_LEADER]
 
 
-def test_another_leader_knows_nothing_of_it() -> None:
+def test_a_new_leader_refuses_to_confirm() -> None:
     successor = reading().restarted()
     successor.receive(confirm())
     assert [each.cause for each in successor.host.said(Refused)] == [ENDED]
@@ -133,21 +133,21 @@ def test_another_leader_knows_nothing_of_it() -> None:
 
 
 @pytest.mark.parametrize("message", [confirm(term=TERM + 1), confirm(3, keep=2)])
-def test_another_opening_or_step_is_not_what_it_holds(message: Execute) -> None:
+def test_a_confirm_for_another_opening_or_step_is_refused(message: Execute) -> None:
     shard = reading()
     shard.receive(message)
     assert [each.cause for each in shard.host.said(Refused)] == [ENDED]
     assert (shard.host.confirms, len(shard.locks)) == ([], 0)
 
 
-def test_what_has_written_is_not_released_as_if_it_had_not() -> None:
+def test_a_transaction_that_wrote_cannot_end_as_read_only() -> None:
     shard = reading(update(1, -10))
     shard.receive(confirm())
     assert [each.cause for each in shard.host.said(Refused)] == [ENDED]
     assert (shard.host.confirms, shard.proposals) == ([], [])
 
 
-def test_an_older_one_ends_it_before_the_message_and_waits_for_the_round_after_it() -> None:
+def test_an_older_transaction_wounds_before_the_confirm_and_waits_after_it() -> None:
     shard = reading()
     shard.receive(execute(OLDER, update(1, 1)))
     assert [each.cause for each in shard.host.said(Refused)] == [WOUNDED]
@@ -161,7 +161,7 @@ def test_an_older_one_ends_it_before_the_message_and_waits_for_the_round_after_i
     assert [proposal.txn for proposal in shard.proposals] == [OLDER]
 
 
-def test_an_abort_that_comes_first_ends_it_and_one_that_comes_meanwhile_leaves_nothing() -> None:
+def test_an_abort_before_or_during_the_confirm_leaves_no_state() -> None:
     for messages in ((Outcome(TXN, False, 0, "c1"), confirm()), (confirm(), Outcome(TXN, False, 0, "c1"))):
         shard = reading()
         shard.receive(*messages)
@@ -183,7 +183,7 @@ def test_an_id_below_the_mark_has_nothing_to_confirm() -> None:
 
 
 class Gateway(FakeSender):
-    """Around the end of one that read at s1 and s2."""
+    """Runs the final attempt of a transaction that read on s1 and s2."""
 
     def __init__(self) -> None:
         super().__init__(s1=1, s2=2, c1=3)
@@ -228,7 +228,7 @@ def test_every_shard_is_asked_to_confirm_its_last_step_and_the_home_is_asked_not
     assert [shard for note, shard in gateway.noted if note == steps.CONFIRMED] == ["s1", "s2"]
 
 
-def test_one_shard_that_lost_it_aborts_it_everywhere() -> None:
+def test_one_shards_refusal_aborts_the_transaction_everywhere() -> None:
     gateway = Gateway()
     gateway.finish("s1", 40)
     gateway.attempt.on_refused(Refused(TXN, "s2", ENDED))
@@ -238,7 +238,7 @@ def test_one_shard_that_lost_it_aborts_it_everywhere() -> None:
     assert len(gateway.ends) == 1
 
 
-def test_it_is_asked_again_until_its_time_is_up_and_then_certainly_did_not_happen() -> None:
+def test_a_confirm_is_resent_until_the_deadline_and_then_aborts_for_certain() -> None:
     gateway = Gateway()
     gateway.finish("s2", 30)
     gateway.said(Execute)
@@ -254,7 +254,7 @@ def test_it_is_asked_again_until_its_time_is_up_and_then_certainly_did_not_happe
     assert gateway.said(Outcome) == ABORTS
 
 
-def test_it_can_be_withdrawn_until_all_have_confirmed() -> None:
+def test_the_attempt_can_be_withdrawn_until_all_shards_have_confirmed() -> None:
     gateway = Gateway()
     gateway.finish("s1", 40)
     assert gateway.attempt.may_be_withdrawn
@@ -272,7 +272,7 @@ def test_it_can_be_withdrawn_until_all_have_confirmed() -> None:
     [([select(1)], False), ([select(1), update(1, 0)], True), ([], False)],
     ids=["only read", "wrote, and undid it", "asked nothing"],
 )
-def test_what_may_have_written_is_known_whatever_was_undone(steps_of: list[Fragment], wrote: bool) -> None:
+def test_an_undone_write_still_counts_as_a_write(steps_of: list[Fragment], wrote: bool) -> None:
     sender = Gateway()
     session = Session(TXN, b"age", "c1", sender, lambda refusal: None)
     session.save("a")

@@ -1,4 +1,4 @@
-"""A prepared participant that nobody tells the outcome: whom it asks, and when."""
+"""Tests where and when a prepared participant asks for a missing outcome."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ABORTED = Outcome(TXN, False, 0, "c2")
 
 
 def prepared() -> ShardReplica:
-    """TXN has voted yes."""
+    """Returns a leader on which TXN is prepared."""
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
     shard.apply()
@@ -20,7 +20,7 @@ def prepared() -> ShardReplica:
     return shard
 
 
-def test_who_is_in_doubt_asks_its_gateway_first_and_then_the_home() -> None:
+def test_a_participant_in_doubt_asks_its_gateway_and_then_the_home() -> None:
     shard = prepared()
     shard.pass_ticks(FIRST_QUESTION_TICKS - 1)
     assert shard.host.is_silent
@@ -32,15 +32,15 @@ def test_who_is_in_doubt_asks_its_gateway_first_and_then_the_home() -> None:
     assert shard.host.to_leaders == [("c2", InDoubt(TXN, "s1", 1))]
 
 
-def test_a_home_that_does_not_answer_is_asked_again_soon_for_it_may_have_another_leader_by_then() -> None:
+def test_a_silent_home_is_asked_again_soon() -> None:
     shard = prepared()
     shard.pass_ticks(FIRST_QUESTION_TICKS + 4 * UNANSWERED_TICKS)
     assert shard.host.to_leaders == [("c2", InDoubt(TXN, "s1", 1))] * 4
     assert len(shard.host.sent) == 1
 
 
-def test_a_new_leader_asks_at_once_about_what_it_finds_prepared() -> None:
-    """The outcome may have been told to the leader before it, or its gateway may have gone with that one."""
+def test_a_new_leader_asks_about_prepared_transactions_at_once() -> None:
+    """The outcome may have gone to the previous leader, or the gateway may have crashed together with it."""
     shard = prepared().restarted()
     shard.pass_ticks(1)
     assert shard.host.sent == [(GATEWAY_NODE, GATEWAY, InDoubt(TXN, "s1", 1))]
@@ -67,14 +67,14 @@ def test_while_its_gateway_decides_the_gateway_is_asked_again() -> None:
     assert (len(shard.host.sent), shard.host.to_leaders) == (4, [])
 
 
-def test_a_gateway_that_knows_nothing_sends_the_question_to_the_home_at_once() -> None:
+def test_the_home_is_asked_at_once_if_the_gateway_does_not_know_the_transaction() -> None:
     shard = prepared()
     shard.pass_ticks(FIRST_QUESTION_TICKS)
     shard.receive(Deciding(TXN, "s1", False))
     assert shard.host.to_leaders == [("c2", InDoubt(TXN, "s1", 1))]
 
 
-def test_who_knows_the_outcome_asks_nobody() -> None:
+def test_a_participant_that_has_the_outcome_stops_asking() -> None:
     shard = prepared()
     shard.receive(ABORTED)
     shard.apply()

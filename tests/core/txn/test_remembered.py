@@ -1,4 +1,4 @@
-"""The filter before a store of ids (nodes/core/txn/remembered.py), against a plain set."""
+"""Compares the filter of ids (nodes/core/txn/remembered.py) with a plain set."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ids = st.integers(0, 40).map(lambda number: number.to_bytes(4, "big"))
 
 
 @given(st.lists(ids), st.lists(ids, max_size=60), st.integers(1, 6))
-def test_an_id_that_is_in_the_store_is_never_denied(stored: list[bytes], added: list[bytes], kept: int) -> None:
+def test_a_stored_id_always_passes_the_filter(stored: list[bytes], added: list[bytes], kept: int) -> None:
     ours = RememberedIds(max(stored, default=b""))
     usual, remembered.KEPT = remembered.KEPT, kept
     try:
@@ -23,10 +23,10 @@ def test_an_id_that_is_in_the_store_is_never_denied(stored: list[bytes], added: 
     assert all(each in ours for each in [*stored, *added])
 
 
-def test_a_new_id_is_denied_also_beside_the_newest_ones() -> None:
+def test_a_new_id_is_filtered_out_even_between_recent_ones() -> None:
     ours = RememberedIds(b"\x05")
     ours.add(b"\x09")
-    assert b"\x04" in ours, "it may be an old one that the filter does not know by name"
+    assert b"\x04" in ours, "an id below the upper bound may be in the store"
     assert b"\x07" not in ours
     assert b"\x0a" not in ours
 

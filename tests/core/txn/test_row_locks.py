@@ -1,4 +1,4 @@
-"""SELECT … FOR UPDATE and FOR SHARE at a shard's leader: which rows are locked, who waits, and who does not."""
+"""Tests which rows SELECT … FOR UPDATE and FOR SHARE lock on a shard's leader, and which transactions wait."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ACCOUNTS = SPARE_ROWS * 2
 
 
 def lock(wait: int, mode: str = "X", limit: int = -1, expect_rows: int = -1, above: int = 0) -> Fragment:
-    """Balances over `above`, in order of the accounts."""
+    """Returns a locking SELECT of the balances over `above`, ordered by account."""
     shared = (
         {WAIT: "S", NOWAIT: "S", SKIP_LOCKED: "IS"} if mode == "S" else {WAIT: "SIX", NOWAIT: "SIX", SKIP_LOCKED: "IX"}
     )
@@ -40,16 +40,16 @@ def point(account: int, wait: int) -> Fragment:
 def ask(
     shard: ShardReplica, txn: bytes, *fragments: Fragment, number: int = 1, keep: int = -1
 ) -> list[Any] | str | None:
-    """The next step of a transaction: its rows, the sqlstate, or None: it waits."""
+    """Runs a step. Returns its rows, or its SQLSTATE, or None if it waits."""
     keep = number - 1 if keep < 0 else keep
     term = 0 if number == 1 else shard.machine.leading.participant.active[txn].term  # type: ignore[union-attr]
     shard.receive(Execute(txn, ids.age_of(txn), GATEWAY_NODE, HOLD, list(fragments), 10_000, number, keep, term))
-    return told(shard)
+    return answer_of(shard)
 
 
-def told(shard: ShardReplica) -> list[Any] | str | None:
+def answer_of(shard: ShardReplica) -> list[Any] | str | None:
     found = answers(shard)
-    assert len(found) <= 1, "one step was asked"
+    assert len(found) <= 1, "only one step was sent"
     return found[0] if found else None
 
 
@@ -71,10 +71,10 @@ def shard() -> ShardReplica:
     return ShardReplica()
 
 
-# -- who waits
+# -- waiting
 
 
-def test_what_is_found_is_locked_until_the_end(shard: ShardReplica) -> None:
+def test_found_rows_stay_locked_until_the_end(shard: ShardReplica) -> None:
     assert ask(shard, FIRST, lock(WAIT, above=150)) == [[[200]]]
     assert shard.locks.held_by(FIRST)[2, row(2)] == 4
     assert ask(shard, SECOND, point(2, WAIT)) is None
@@ -83,15 +83,15 @@ def test_what_is_found_is_locked_until_the_end(shard: ShardReplica) -> None:
     assert isinstance(prepared, PrepareTxn)
     assert (2, row(2), 4) in prepared.locks
     assert (prepared.images, shard.apply() != []) == ([], True)
-    assert told(shard) is None
+    assert answer_of(shard) is None
 
 
-def test_an_older_one_waits_for_the_lock_on_a_row_that_it_finds_and_looks_again(shard: ShardReplica) -> None:
-    shard.receive(one_shard(SECOND, update(1, -50)))  # asks the oracle: it is in flight
+def test_a_locking_select_waits_for_a_writer_and_then_sees_its_commit(shard: ShardReplica) -> None:
+    shard.receive(one_shard(SECOND, update(1, -50)))  # this waits for the oracle, so it is in flight
     assert ask(shard, THIRD, lock(WAIT)) is None
     shard.host.answer_timestamp(90)
     shard.apply()
-    assert told(shard) == [[[50], [200]]]
+    assert answer_of(shard) == [[[50], [200]]]
 
 
 @pytest.mark.parametrize("fragment", [point(1, NOWAIT), lock(NOWAIT), lock(NOWAIT, mode="S")])
@@ -117,14 +117,14 @@ def test_nowait_holds_what_it_got_while_another_statement_waits(shard: ShardRepl
     assert ask(shard, SECOND, update(1, 1), point(2, NOWAIT)) is None
     assert ask(shard, THIRD, point(2, NOWAIT)) == "55P03"
     ended(shard, FIRST)
-    assert told(shard) == [[], [[200]]]
+    assert answer_of(shard) == [[], [[200]]]
 
 
-# -- those that are being committed
+# -- prepared transactions
 
 
 def commit(shard: ShardReplica, txn: bytes, number: int) -> None:
-    """Prepared: its client may have been told that it is committed."""
+    """Prepares the transaction. From now on its client may already have learned of the commit."""
     term = shard.machine.leading.participant.active[txn].term  # type: ignore[union-attr]
     shard.receive(Execute(txn, ids.age_of(txn), GATEWAY_NODE, PREPARE, [], 10_000, number, number - 1, term))
     shard.apply()
@@ -132,19 +132,21 @@ def commit(shard: ShardReplica, txn: bytes, number: int) -> None:
 
 
 @pytest.mark.parametrize("fragment", [point(1, NOWAIT), lock(NOWAIT), lock(SKIP_LOCKED), lock(SKIP_LOCKED, mode="S")])
-def test_who_is_prepared_on_arrival_is_waited_for(shard: ShardReplica, fragment: Fragment) -> None:
+def test_nowait_and_skip_locked_wait_for_transactions_prepared_on_arrival(
+    shard: ShardReplica, fragment: Fragment
+) -> None:
     assert ask(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
     assert ask(shard, FIRST, fragment) is None
     shard.receive(Outcome(SECOND, True, 90, "c1"))
     shard.apply()
-    answer = told(shard)
+    answer = answer_of(shard)
     assert isinstance(answer, list)
     assert answer[0][0] == [50]
     assert shard.host.said(Wound) == []
 
 
-def test_who_stays_prepared_is_not_waited_for_for_ever(shard: ShardReplica) -> None:
+def test_the_wait_for_a_prepared_transaction_is_limited(shard: ShardReplica) -> None:
     assert ask(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
     assert ask(shard, FIRST, point(1, NOWAIT)) is None
@@ -153,7 +155,7 @@ def test_who_stays_prepared_is_not_waited_for_for_ever(shard: ShardReplica) -> N
     assert sorted(map(str, answers(shard))) == ["55P03", "[[[200]]]"]
 
 
-def test_who_is_ended_while_it_waits_for_the_prepared_holds_nothing(shard: ShardReplica) -> None:
+def test_an_abort_while_waiting_for_a_prepared_transaction_leaves_no_locks(shard: ShardReplica) -> None:
     assert ask(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
     assert ask(shard, FIRST, lock(SKIP_LOCKED)) is None
@@ -164,10 +166,10 @@ def test_who_is_ended_while_it_waits_for_the_prepared_holds_nothing(shard: Shard
     assert (answers(shard), len(shard.locks)) == ([], 0)
 
 
-# -- what is left out
+# -- SKIP LOCKED
 
 
-def test_two_that_skip_get_different_rows(shard: ShardReplica) -> None:
+def test_two_transactions_with_skip_locked_get_different_rows(shard: ShardReplica) -> None:
     assert ask(shard, FIRST, lock(SKIP_LOCKED, limit=1)) == [[[100]]]
     assert ask(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[200]]]
     assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=1)) == [[]]
@@ -176,13 +178,13 @@ def test_two_that_skip_get_different_rows(shard: ShardReplica) -> None:
     assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=1), number=2) == [[[100]]]
 
 
-def test_those_who_share_skip_only_what_is_written(shard: ShardReplica) -> None:
+def test_for_share_does_not_skip_rows_with_shared_locks(shard: ShardReplica) -> None:
     assert ask(shard, FIRST, lock(SKIP_LOCKED, mode="S", limit=1)) == [[[100]]]
     assert ask(shard, SECOND, lock(SKIP_LOCKED, mode="S")) == [[[100], [200]]]
     assert ask(shard, THIRD, lock(SKIP_LOCKED)) == [[]]
 
 
-def test_a_limit_counts_what_is_free_however_much_is_not(shard: ShardReplica) -> None:
+def test_a_limit_counts_only_free_rows_however_many_are_locked(shard: ShardReplica) -> None:
     for account in range(3, ACCOUNTS + 1):
         shard.receive(one_shard(new_id(account + 10, "s1"), insert(account)))
         shard.host.answer_timestamp(100 + account)
@@ -205,13 +207,13 @@ def test_nothing_is_found_in_a_table_that_is_locked_as_a_whole(shard: ShardRepli
     assert shard.locks.held_by(SECOND) == {}
 
 
-def test_what_it_wrote_itself_is_its_own_and_rows_that_wait_for_others_are_not(shard: ShardReplica) -> None:
+def test_skip_locked_returns_the_transactions_own_rows_despite_waiters(shard: ShardReplica) -> None:
     assert ask(shard, FIRST, update(1, -50)) == [[]]
     assert ask(shard, SECOND, update(1, 0)) is None
     assert ask(shard, FIRST, lock(SKIP_LOCKED), number=2) == [[[50], [200]]]
 
 
-def test_expected_rows_are_counted_after_those_that_are_left_out(shard: ShardReplica) -> None:
+def test_expected_rows_do_not_count_skipped_ones(shard: ShardReplica) -> None:
     assert ask(shard, FIRST, lock(SKIP_LOCKED, limit=1, expect_rows=1)) == [[[100]]]
     assert ask(shard, SECOND, lock(SKIP_LOCKED, expect_rows=2)) == "02000"
     assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=2, expect_rows=1)) == [[[200]]]

@@ -1,4 +1,4 @@
-"""One interactive transaction at its gateway: which shards are asked what, and when it is over."""
+"""Tests which steps the gateway sends for an interactive transaction, and when the transaction ends."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ DEADLINE = 100
 
 
 class Gateway(FakeSender):
-    """Around one session."""
+    """Runs one session and records its results."""
 
     def __init__(self) -> None:
         super().__init__(s1=1, s2=2)
-        self.told: list[tuple[Rows, Held | None]] = []
+        self.results: list[tuple[Rows, Held | None]] = []
         self.lost: list[Refused] = []
         self.session = Session(TXN, b"age", "c1", self, self.lost.append)
 
     def run(self, *shards: str) -> None:
         parts = {shard: [update(1, 1)] for shard in shards}
-        self.session.run(parts, self.now + DEADLINE, lambda rows, held: self.told.append((rows, held)))
+        self.session.run(parts, self.now + DEADLINE, lambda rows, held: self.results.append((rows, held)))
 
     def asked(self) -> list[tuple[str, int, int, int]]:
-        """(shard, number, keep, term) of each step that left since the last look."""
+        """Returns (shard, number, keep, term) for each step sent since the last call."""
         found = [(shard, each.number, each.keep, each.term) for shard, each in self.sent if isinstance(each, Execute)]
         assert all(each.finish == HOLD for _, each in self.sent if isinstance(each, Execute))
         self.sent = [each for each in self.sent if not isinstance(each[1], Execute)]
@@ -51,17 +51,17 @@ def gateway() -> Gateway:
     return Gateway()
 
 
-def test_a_step_is_told_when_all_its_shards_hold_it(gateway: Gateway) -> None:
+def test_a_step_completes_when_all_its_shards_have_answered(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
     assert gateway.asked() == [("s1", 1, 0, 0), ("s2", 1, 0, 0)]
     gateway.hold("s1", 1)
-    assert (gateway.told, gateway.session.state) == ([], RUNNING)
+    assert (gateway.results, gateway.session.state) == ([], RUNNING)
     gateway.hold("s2", 1)
-    ((rows, held),) = gateway.told
+    ((rows, held),) = gateway.results
     assert (sorted(rows), held, gateway.session.state) == (["s1", "s2"], None, OPEN)
 
 
-def test_what_stands_is_named_by_the_next_step_at_each_shard(gateway: Gateway) -> None:
+def test_the_next_step_names_the_step_that_each_shard_must_keep(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
     gateway.hold("s1", 1)
     gateway.hold("s2", 1)
@@ -70,11 +70,11 @@ def test_what_stands_is_named_by_the_next_step_at_each_shard(gateway: Gateway) -
     gateway.run("s1")
     assert gateway.asked() == [("s1", 2, 1, 5)]
     gateway.hold("s1", 2)
-    gateway.run("s1", "s2")  # that one was not kept
+    gateway.run("s1", "s2")  # the previous step was not kept
     assert gateway.asked() == [("s1", 3, 1, 5), ("s2", 2, 1, 5)]
 
 
-def test_a_savepoint_knows_what_stood_at_each_shard(gateway: Gateway) -> None:
+def test_a_savepoint_records_the_kept_step_of_each_shard(gateway: Gateway) -> None:
     gateway.run("s1")
     gateway.hold("s1", 1)
     gateway.session.keep()
@@ -88,17 +88,17 @@ def test_a_savepoint_knows_what_stood_at_each_shard(gateway: Gateway) -> None:
     assert {shard: (asked.number, asked.keep) for shard, asked in shards.items()} == {"s1": (2, 1), "s2": (1, 0)}
 
 
-def test_what_failed_at_one_shard_failed(gateway: Gateway) -> None:
+def test_a_step_fails_if_it_fails_on_one_shard(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
     gateway.hold("s1", 1, error=ErrorInfo("constraint", "no", "23514"))
     gateway.hold("s2", 1)
-    ((rows, held),) = gateway.told
+    ((rows, held),) = gateway.results
     assert held is not None
     assert (rows, held.shard) == ({}, "s1")
     assert [asked.keep for asked in gateway.session.shards.values()] == [0, 0]
 
 
-def test_a_step_that_is_not_answered_goes_again_and_to_who_leads_then(gateway: Gateway) -> None:
+def test_an_unanswered_step_is_resent_to_the_current_leader(gateway: Gateway) -> None:
     gateway.run("s1")
     gateway.asked()
     gateway.pass_ticks(SEND_AGAIN_TICKS)
@@ -112,7 +112,7 @@ def test_a_step_that_is_not_answered_goes_again_and_to_who_leads_then(gateway: G
     assert gateway.lost == []
 
 
-def test_the_first_answer_names_the_leader_for_good(gateway: Gateway) -> None:
+def test_the_first_answer_fixes_the_term(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
     gateway.hold("s1", 1, term=5)
     gateway.hold("s1", 1, term=6)
@@ -126,7 +126,7 @@ def test_the_first_answer_names_the_leader_for_good(gateway: Gateway) -> None:
 
 
 @pytest.mark.parametrize("cause", [WOUNDED, ENDED, NOT_LEADER])
-def test_a_shard_that_holds_it_no_more_ends_it_everywhere(gateway: Gateway, cause: int) -> None:
+def test_a_shard_that_loses_the_transaction_aborts_it_everywhere(gateway: Gateway, cause: int) -> None:
     gateway.run("s1", "s2")
     gateway.hold("s1", 1)
     gateway.hold("s2", 1)
@@ -139,17 +139,17 @@ def test_a_shard_that_holds_it_no_more_ends_it_everywhere(gateway: Gateway, caus
     assert len(gateway.lost) == 1
 
 
-def test_a_step_out_of_time_ends_it(gateway: Gateway) -> None:
+def test_a_step_that_times_out_aborts_the_transaction(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
     gateway.hold("s1", 1)
     gateway.pass_ticks(DEADLINE)
     (refusal,) = gateway.lost
     assert refusal.error is not None
     assert refusal.error.message.startswith("s2 did not answer")
-    assert gateway.told == []
+    assert gateway.results == []
 
 
-def test_a_shard_that_asks_hears_whether_it_is_open(gateway: Gateway) -> None:
+def test_a_shard_that_asks_learns_whether_the_transaction_is_open(gateway: Gateway) -> None:
     gateway.run("s1")
     for shard, known in (("s1", True), ("s2", False)):
         gateway.session.on_in_doubt(InDoubt(TXN, shard, 9))
@@ -159,7 +159,7 @@ def test_a_shard_that_asks_hears_whether_it_is_open(gateway: Gateway) -> None:
     assert gateway.sent[-1] == ("s1", Deciding(TXN, "s1", False))
 
 
-def test_who_led_before_the_holder_is_not_heard() -> None:
+def test_a_refusal_from_an_earlier_leader_is_ignored() -> None:
     gateway = Gateway()
     gateway.run("s1")
     gateway.leaders["s1"] = 3
@@ -171,7 +171,7 @@ def test_who_led_before_the_holder_is_not_heard() -> None:
     assert [refusal.cause for refusal in gateway.lost] == [ENDED]
 
 
-def test_a_shard_is_told_which_steps_a_savepoint_names() -> None:
+def test_each_step_lists_the_steps_of_the_savepoints() -> None:
     gateway = Gateway()
     for number, name in enumerate(("a", "", "b"), start=1):
         gateway.run("s1")

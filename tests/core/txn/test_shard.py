@@ -1,4 +1,4 @@
-"""A shard as one of several participants: votes, outcomes, locks (cases C01, C07-C11, C14, C15, C17)."""
+"""Tests a shard's votes, outcomes and locks in two-phase commit (cases C01, C07-C11, C14, C15, C17)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ COMMITTED, ABORTED = Outcome(TXN, True, 50, "c2"), Outcome(TXN, False, 0, "c2")
 
 
 def prepared(*fragments: object) -> ShardReplica:
-    """TXN has voted yes."""
+    """Returns a leader on which TXN is prepared."""
     shard = ShardReplica()
     shard.receive(execute(TXN, *(fragments or (update(1, -10),))))  # type: ignore[arg-type]
     shard.apply()
@@ -56,7 +56,7 @@ def test_a_participant_whose_entry_would_be_too_long_votes_no(monkeypatch: pytes
     assert (refusal.cause, refusal.error.code, len(shard.locks)) == (FAILED, "too_large", 0)
 
 
-def test_c01_the_vote_leaves_when_the_prepare_is_applied_and_not_before() -> None:
+def test_c01_the_vote_is_sent_only_when_the_prepare_is_applied() -> None:
     """C01: the vote promises what the log holds."""
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
@@ -68,7 +68,7 @@ def test_c01_the_vote_leaves_when_the_prepare_is_applied_and_not_before() -> Non
 
 
 def test_c01_a_restarted_participant_is_in_doubt_holds_its_locks_and_asks() -> None:
-    """C01: and so a conflicting transaction waits for it, and wounds it at its gateway only."""
+    """C01: a conflicting transaction waits, and can wound it only through its gateway."""
     shard = prepared().restarted()
     assert shard.locks.held_by(TXN) == {(2, b""): IX, (2, row(1)): X}
     shard.receive(execute(OLD, update(1, 1)))
@@ -92,7 +92,7 @@ def test_c14_a_new_leader_knows_what_was_prepared_under_the_old_one() -> None:
 
 
 def test_c11_a_reading_participant_logs_its_prepare_and_keeps_its_locks_until_the_outcome() -> None:
-    """C11: released at the vote, its read could be overwritten below the commit timestamp."""
+    """C11: if the vote released the locks, the rows could be overwritten below the commit timestamp."""
     shard = ShardReplica()
     shard.receive(execute(TXN, select(1)))
     (entry,) = shard.apply()
@@ -105,7 +105,7 @@ def test_c11_a_reading_participant_logs_its_prepare_and_keeps_its_locks_until_th
     assert [vote.txn for vote in shard.host.said(Voted)] == [YOUNG]
 
 
-def test_no_answer_leaves_before_the_leader_has_applied_an_entry_of_its_own() -> None:
+def test_a_leader_serves_only_after_applying_an_entry_of_its_own() -> None:
     shard = ShardReplica(lead=False)
     shard.host.leader = 3
     shard.receive(execute(TXN, update(1, -10)))
@@ -116,7 +116,7 @@ def test_no_answer_leaves_before_the_leader_has_applied_an_entry_of_its_own() ->
     assert len(shard.proposals) == 1
 
 
-def test_who_is_lost_with_the_leadership_is_refused_as_not_leader_and_may_come_again() -> None:
+def test_a_transaction_lost_with_the_leadership_can_be_resent() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
     shard.machine.unlead()
@@ -128,11 +128,11 @@ def test_who_is_lost_with_the_leadership_is_refused_as_not_leader_and_may_come_a
     assert len(shard.host.said(Voted)) == 1
 
 
-# -- repeats and orders
+# -- duplicates and reordering
 
 
 def test_c09_a_repeated_prepare_is_answered_from_the_record_with_the_same_vote() -> None:
-    """C09, C17: also while the first is appended, and by a leader that never saw it."""
+    """C09 and C17: duplicates also arrive while the entry is only proposed, and at a new leader."""
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)), execute(TXN, update(1, -10)))
     assert len(shard.proposals) == 1
@@ -147,7 +147,7 @@ def test_c09_a_repeated_prepare_is_answered_from_the_record_with_the_same_vote()
 
 @pytest.mark.parametrize(("outcome", "balance"), [(COMMITTED, 90), (ABORTED, 100)])
 def test_c09_a_repeated_outcome_takes_effect_once(outcome: Outcome, balance: int) -> None:
-    """C09: twice at once, once more later, and once more after a restart."""
+    """C09: the outcome arrives twice at once, again later, and again after a restart."""
     shard = prepared()
     shard.receive(outcome, outcome)
     assert len(shard.apply()) == 1
@@ -192,7 +192,7 @@ def test_c09_a_prepare_that_comes_after_the_commit_is_not_executed() -> None:
 
 
 def test_c08_an_abort_before_its_prepare_leaves_a_tombstone() -> None:
-    """C08: the prepare takes no locks that nobody frees."""
+    """C08: the late prepare must not take locks that nothing would release."""
     shard = ShardReplica()
     shard.receive(ABORTED, execute(TXN, update(1, -10)))
     assert [refused.cause for refused in shard.host.said(Refused)] == [ENDED]
@@ -200,7 +200,7 @@ def test_c08_an_abort_before_its_prepare_leaves_a_tombstone() -> None:
 
 
 def test_c08_a_late_execute_after_a_logged_abort_is_refused() -> None:
-    """C08: also by a leader that has only the log."""
+    """C08: a new leader that has only the log refuses it too."""
     shard = prepared()
     shard.receive(ABORTED)
     shard.apply()
@@ -210,8 +210,8 @@ def test_c08_a_late_execute_after_a_logged_abort_is_refused() -> None:
         assert (replica.proposals, len(replica.locks)) == ([], 0)
 
 
-def test_c07_an_abort_told_while_the_prepare_is_appended_ends_it_when_it_is_applied() -> None:
-    """C07: the vote is late, the abort is decided."""
+def test_c07_an_abort_during_the_prepare_takes_effect_once_that_is_applied() -> None:
+    """C07: the abort is decided before the vote is sent."""
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)), ABORTED)
     assert [type(entry) for entry in shard.apply()] == [PrepareTxn, EndTxn]
@@ -226,7 +226,7 @@ def test_the_first_outcome_counts_and_a_different_one_stops_the_replica() -> Non
 
 
 def test_c10_a_commit_of_an_unknown_transaction_stops_the_replica_loudly() -> None:
-    """C10: its prepare was lost; nothing of the turn is kept."""
+    """C10: the prepare was lost. The store keeps nothing of this batch."""
     shard = ShardReplica()
     applied = shard.engine.applied
     with pytest.raises(ReplicaStopped, match="never prepared here"):
@@ -235,7 +235,7 @@ def test_c10_a_commit_of_an_unknown_transaction_stops_the_replica_loudly() -> No
 
 
 def test_c10_a_commit_message_for_an_unknown_transaction_is_never_acknowledged() -> None:
-    """C10: silence, so that the home goes on telling; never a silent done."""
+    """C10: the shard stays silent, so the home keeps resending and never considers the commit done."""
     shard = ShardReplica()
     shard.receive(COMMITTED)
     assert (shard.proposals, shard.host.is_silent) == ([], True)
@@ -244,7 +244,7 @@ def test_c10_a_commit_message_for_an_unknown_transaction_is_never_acknowledged()
 # -- the outcome
 
 
-def test_locks_stand_until_the_outcome_is_applied() -> None:
+def test_locks_are_held_until_the_outcome_is_applied() -> None:
     shard = prepared()
     shard.receive(execute(YOUNG, update(1, 5)), COMMITTED)
     assert shard.locks.is_waiting(YOUNG)
@@ -264,8 +264,8 @@ def test_an_abort_leaves_the_rows_and_frees_the_locks() -> None:
 # -- wounds and time
 
 
-def test_c15_a_waiter_holds_nothing_of_what_it_waits_for_and_is_not_wounded() -> None:
-    """C15: all locks of a request or none."""
+def test_c15_a_waiter_holds_none_of_its_requested_locks_and_is_not_wounded() -> None:
+    """C15: a request gets all its locks or none."""
     shard = ShardReplica()
     shard.receive(execute(new_id(0), update(2, 1)))
     shard.receive(execute(YOUNG, update(1, 1), update(2, 1)))
@@ -276,7 +276,7 @@ def test_c15_a_waiter_holds_nothing_of_what_it_waits_for_and_is_not_wounded() ->
 
 
 def test_c15_a_prepared_transaction_is_not_aborted_by_its_shard_alone() -> None:
-    """C15: its gateway is asked, again and again while the older one waits."""
+    """C15: the shard keeps asking the gateway while the older transaction waits."""
     shard = prepared()
     shard.receive(execute(OLD, update(1, 1)))
     assert shard.host.sent == [(GATEWAY_NODE, GATEWAY, WOUND)]
@@ -289,7 +289,7 @@ def test_c15_a_prepared_transaction_is_not_aborted_by_its_shard_alone() -> None:
 
 
 def test_c15_an_appended_prepare_is_not_wounded() -> None:
-    """C15: it is in flight; the older one waits until it is applied, then asks its gateway."""
+    """C15: the older transaction waits until the prepare is applied, and then wounds through the gateway."""
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, 1)), execute(OLD, update(1, 1)))
     assert (shard.host.said(Refused), shard.host.said(Wound)) == ([], [])
@@ -299,7 +299,7 @@ def test_c15_an_appended_prepare_is_not_wounded() -> None:
 
 
 def test_c15_a_younger_one_that_holds_locks_and_waits_for_more_is_wounded_at_once() -> None:
-    """C15: not in flight, so the shard ends it alone and tells its gateway. It waits for a row that it found."""
+    """C15: YOUNG waits for a row that it found. It is not in flight, so the shard aborts it on its own."""
     shard = ShardReplica()
     shard.receive(execute(OLD, select(2)))
     moved = update(1, 1)
@@ -309,11 +309,11 @@ def test_c15_a_younger_one_that_holds_locks_and_waits_for_more_is_wounded_at_onc
     shard.receive(execute(TXN, update(1, 1)))
     (refused,) = shard.host.said(Refused)
     assert (refused.txn, refused.cause, refused.winner) == (YOUNG, WOUNDED, TXN)
-    assert (refused.table, refused.key) == (2, row(1)), "where the older one needs it, not where itself waits"
+    assert (refused.table, refused.key) == (2, row(1)), "the refusal names the lock that the winner needs"
     assert [entry.txn for entry in shard.proposals] == [OLD, TXN]
 
 
-def test_who_waits_past_its_deadline_is_refused_and_stays_refused() -> None:
+def test_a_waiter_past_its_deadline_is_refused_and_stays_refused() -> None:
     shard = prepared()
     shard.receive(execute(YOUNG, update(1, 1), timeout_ms=200))
     shard.pass_ticks(4)
@@ -323,7 +323,7 @@ def test_who_waits_past_its_deadline_is_refused_and_stays_refused() -> None:
     assert shard.host.said(Refused) == [refused]
 
 
-def test_no_deadline_ends_what_is_appended() -> None:
+def test_an_appended_transaction_does_not_time_out() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, 1), timeout_ms=50))
     shard.pass_ticks(5)
@@ -332,7 +332,7 @@ def test_no_deadline_ends_what_is_appended() -> None:
     assert len(shard.host.said(Voted)) == 1
 
 
-# -- what fails
+# -- failures
 
 
 def test_a_failed_statement_is_refused_after_a_read_index_with_its_locks_held() -> None:

@@ -1,4 +1,4 @@
-"""What is applied, and when it is written (nodes/core/txn/shard_state.py): whenever that is, the store is the same."""
+"""A shard's store has the same contents however its entries are batched (nodes/core/txn/shard_state.py)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def entries(commands: list[Any]) -> list[Entry]:
 
 
 def kept(state: ShardState) -> tuple[set[bytes], dict[bytes, bool]]:
-    """The prepared transactions in the store, and how those that ended did."""
+    """Returns the prepared ids in the store, and the outcomes of the ended ones."""
     outcomes = {txn: outcome.commit for txn in TXNS if (outcome := state.outcome(txn)) is not None}
     assert set(state.prepared) == {txn for txn, _ in state.engine.prepared()}
     return set(state.prepared), outcomes
@@ -38,7 +38,7 @@ steps = st.lists(st.tuples(st.sampled_from(TXNS), st.booleans()), max_size=12)
 
 
 @given(steps, st.lists(st.integers(1, 12), max_size=6))
-def test_the_store_is_the_same_by_whatever_turns(said: list[tuple[bytes, bool]], cuts: list[int]) -> None:
+def test_the_store_does_not_depend_on_the_batching(said: list[tuple[bytes, bool]], cuts: list[int]) -> None:
     commands = [EndTxn(txn, False, 0) if ends else prepare(txn) for txn, ends in said]
     found = []
     for bounds in ([*range(1, len(commands))], sorted(cuts)):
@@ -55,7 +55,7 @@ def test_the_store_is_the_same_by_whatever_turns(said: list[tuple[bytes, bool]],
     assert found[0] == found[1]
 
 
-def test_what_came_with_an_entry_that_cannot_be_applied_is_nowhere() -> None:
+def test_a_batch_with_an_invalid_entry_is_not_stored() -> None:
     state = ShardState("s1", SqliteEngine(None))
     commits_unknown = EndTxn(TXNS[1], True, 7)
     with pytest.raises(ReplicaStopped):
@@ -68,7 +68,7 @@ def test_what_came_with_an_entry_that_cannot_be_applied_is_nowhere() -> None:
     assert msgspec.msgpack.decode(record, type=PrepareTxn) == prepare(TXNS[2])
 
 
-def test_what_only_prepares_follows_without_a_gap_too() -> None:
+def test_a_gap_between_prepares_stops_the_replica() -> None:
     state = ShardState("s1", SqliteEngine(None))
     first, _, third = entries([prepare(txn) for txn in TXNS[:3]])
     state.apply([first])

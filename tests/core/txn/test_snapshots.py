@@ -1,4 +1,4 @@
-"""Snapshot reads at a shard leader: whom they wait for, and whom not (cases O08, O09, O10, O13)."""
+"""Tests which transactions a snapshot read waits for on a shard's leader (cases O08, O09, O10, O13)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def read(shard: ShardReplica, ts: int, *fragments: Fragment) -> list[list[list[i
 
 
 def prepared(floor: int = 0) -> ShardReplica:
-    """TXN has voted, in flight since `floor` was the largest value seen."""
+    """Returns a leader on which TXN is prepared with this floor."""
     shard = ShardReplica()
     if floor:
         shard.receive(one_shard(new_id(1, "s1"), update(2, 1)))
@@ -60,7 +60,7 @@ def end(shard: ShardReplica, commit: bool, ts: int) -> None:
 
 
 def test_o08_a_read_waits_for_a_prepared_transaction_and_then_sees_its_outcome() -> None:
-    """O08: never skipped, never shown undecided."""
+    """O08: the read neither skips the transaction nor sees it undecided."""
     for commit, balance in ((True, 90), (False, 100)):
         shard = prepared()
         assert read(shard, 100) == []
@@ -69,7 +69,7 @@ def test_o08_a_read_waits_for_a_prepared_transaction_and_then_sees_its_outcome()
 
 
 def test_o08_a_read_below_the_commit_does_not_see_it() -> None:
-    """O08: the row of before is in the history."""
+    """O08: the old row is read from the history."""
     shard = prepared()
     assert read(shard, 100) == []
     end(shard, True, 120)
@@ -91,8 +91,8 @@ def test_o09_a_read_waits_for_a_one_shard_commit_that_asks_or_is_appended() -> N
     assert read(shard, 89) == [[[1, 100]]]
 
 
-def test_who_went_in_flight_at_or_above_the_read_is_not_waited_for() -> None:
-    """Its floor lies below its commit_ts, so it commits above the read."""
+def test_a_read_ignores_a_transaction_whose_floor_is_at_or_above_it() -> None:
+    """A transaction commits above its floor, and so above the read."""
     shard = prepared(floor=100)
     assert read(shard, 100) == [[[1, 100]]]
     assert read(shard, 101) == []
@@ -104,26 +104,26 @@ def test_a_floor_outlives_the_leader() -> None:
     assert read(shard, 101) == []
 
 
-def test_who_does_not_overlap_what_is_read_is_not_waited_for() -> None:
+def test_a_read_ignores_a_transaction_on_other_rows() -> None:
     shard = prepared()
     assert read(shard, 100, select(2)) == [[[2, 200]]]
 
 
-def test_who_reads_only_is_not_waited_for() -> None:
+def test_a_read_ignores_a_transaction_that_only_reads() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, select(1)))
     shard.apply()
     assert read(shard, 100) == [[[1, 100]]]
 
 
-def test_who_still_waits_for_locks_is_not_waited_for() -> None:
-    """Its timestamp will be drawn after its locks are held, so above the read's."""
+def test_a_read_ignores_a_transaction_that_still_waits_for_locks() -> None:
+    """That transaction draws its timestamp only when it has its locks, so it commits above the read."""
     shard = prepared(floor=100)
     shard.receive(execute(NEXT, update(1, 5)))
     assert read(shard, 100) == [[[1, 100]]]
 
 
-def test_only_those_there_on_arrival_are_waited_for() -> None:
+def test_a_read_waits_only_for_transactions_in_flight_on_its_arrival() -> None:
     shard = prepared()
     ask(shard, 100)
     shard.receive(execute(NEXT, update(1, 5)))
@@ -143,7 +143,7 @@ def test_a_wounded_one_shard_commit_is_waited_for_until_its_abort_is_applied() -
     assert answers(shard) == [[[1, 100]]]
 
 
-# -- confirmed
+# -- confirming the leadership
 
 
 def test_o10_a_read_is_answered_only_after_a_round_begun_after_it_came() -> None:
@@ -159,13 +159,13 @@ def test_o10_a_read_is_answered_only_after_a_round_begun_after_it_came() -> None
     assert (refused.cause, refused.leader) == (NOT_LEADER, 3)
 
 
-def test_who_does_not_lead_refuses() -> None:
+def test_a_follower_refuses_the_read() -> None:
     shard = ShardReplica(lead=False)
     ask(shard, 100)
     assert [refused.cause for refused in shard.host.said(SnapshotRefused)] == [NOT_LEADER]
 
 
-def test_a_repeated_question_is_asked_once() -> None:
+def test_a_duplicate_read_runs_once() -> None:
     shard = ShardReplica()
     ask(shard, 100)
     ask(shard, 100)
@@ -189,7 +189,7 @@ def test_a_plan_for_another_version_of_a_table_is_stale() -> None:
     assert shard.host.said(SnapshotRefused) == [SnapshotRefused(1, "s1", STALE, version=1)]
 
 
-def test_the_catalog_version_is_told_after_a_round() -> None:
+def test_the_catalog_version_is_reported_after_a_round() -> None:
     shard = ShardReplica()
     shard.receive(AskCatalog(4, GATEWAY_NODE))
     assert shard.host.is_silent
@@ -197,7 +197,7 @@ def test_the_catalog_version_is_told_after_a_round() -> None:
     assert shard.host.said(CatalogIs) == [CatalogIs(4, 1)]
 
 
-def test_a_read_planned_before_a_definition_gets_its_rows_below_it_alone_and_one_planned_with_it_all() -> None:
+def test_an_old_plan_reads_only_below_a_ddl_and_a_new_plan_at_any_time() -> None:
     shard = ShardReplica()
     columns = (*ACCOUNTS.columns, ColumnDef("credit", "INT"))
     ddl = AddColumns(msgspec.structs.replace(ACCOUNTS, version=2, columns=columns), 1)
@@ -213,8 +213,8 @@ def test_a_read_planned_before_a_definition_gets_its_rows_below_it_alone_and_one
     assert read(shard, 79, newer) == [[[1, 100]]]
 
 
-def test_o13_a_snapshot_of_what_is_pruned_is_refused_by_a_new_leader_too() -> None:
-    """O13: the horizon moves between two pages; rows of before are gone, so none are told."""
+def test_o13_a_new_leader_also_refuses_a_pruned_snapshot() -> None:
+    """O13: the horizon moves between two pages. The old rows are gone, so the read returns no rows at all."""
     shard = prepared()
     end(shard, True, 110)
     assert read(shard, 100) == [[[1, 100]]]

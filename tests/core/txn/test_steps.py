@@ -1,4 +1,4 @@
-"""What state machines note for the trace of a transaction: each step as it happens, with its place in the log."""
+"""State machines note each step of a transaction for its trace, together with its position in the log."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_participant_notes_arrival_evaluation_vote_and_end_with_term_and_slot(
     ]
 
 
-def test_who_waits_for_a_lock_notes_behind_whom() -> None:
+def test_a_lock_wait_notes_the_blocker() -> None:
     shard = ShardReplica()
     shard.receive(execute(OLD, update(1, -10)))
     shard.apply()
@@ -47,19 +47,19 @@ def test_who_waits_for_a_lock_notes_behind_whom() -> None:
     assert (arrived, step, holder) == ((steps.ARRIVED, GATEWAY_NODE), steps.WAITS, OLD)
 
 
-def test_who_waited_too_long_notes_for_whom() -> None:
+def test_a_lock_timeout_notes_the_blocker() -> None:
     shard = ShardReplica()
     shard.receive(execute(OLD, update(1, -10)))
     shard.apply()
     shard.receive(execute(YOUNG, update(1, 5), timeout_ms=100))
     shard.pass_ticks(5)
     assert noted(shard, YOUNG)[-1] == (steps.TURNED_DOWN, (TIMED_OUT, OLD))
-    shard.receive(Outcome(YOUNG, False, 0, "c2"))  # its gateway tells all shards of the abort
+    shard.receive(Outcome(YOUNG, False, 0, "c2"))  # the gateway sends the abort to all shards
     assert noted(shard, YOUNG)[-1] == (steps.TURNED_DOWN, (TIMED_OUT, OLD)), "the first reason is the true one"
     assert [step for step, _ in noted(shard, YOUNG)].count(steps.TURNED_DOWN) == 1
 
 
-def test_who_is_wounded_at_its_own_home_is_noted_as_aborted_there() -> None:
+def test_a_wound_at_the_home_shard_is_noted_as_an_abort() -> None:
     shard = ShardReplica()
     shard.receive(one_shard(ONE, update(1, -10)), execute(OLD, update(1, 1)))
     shard.apply()
@@ -122,7 +122,7 @@ def test_every_replica_of_the_home_notes_the_first_decision_and_no_later_one() -
     assert [step for step, _ in noted(follower, TXN)] == [steps.DECISION]
 
 
-def test_an_attempt_notes_what_it_sends_and_what_comes() -> None:
+def test_an_attempt_notes_its_messages_and_their_answers() -> None:
     gateway = Gateway()
     gateway.vote("s1", "s2")
     gateway.attempt.on_decided(Decided(TXN, True, 50, ""))
@@ -136,13 +136,13 @@ def test_an_attempt_notes_what_it_sends_and_what_comes() -> None:
     ]
 
 
-def test_an_attempt_notes_a_refusal_and_who_won() -> None:
+def test_an_attempt_notes_a_refusal_and_the_winner() -> None:
     gateway = Gateway()
     gateway.attempt.on_refused(Refused(TXN, "s2", WOUNDED, winner=OLD))
     assert gateway.noted[-1] == (steps.REFUSED, "s2", (WOUNDED, OLD))
 
 
-def test_an_attempt_of_one_shard_notes_the_word_of_its_home() -> None:
+def test_a_one_shard_attempt_notes_the_answer_of_its_home() -> None:
     gateway = Gateway(ONE)
     gateway.attempt.on_finished(Finished(ONE, "s1", 60, [], 60))
     assert gateway.noted == [(steps.SENT, "s1", 1), (steps.FINISHED, "s1", 60)]

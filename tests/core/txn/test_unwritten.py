@@ -1,4 +1,4 @@
-"""What a shard has applied and not written yet (nodes/core/txn/unwritten.py): nobody can tell the difference."""
+"""No reader can observe that a shard delays writing its applied entries (nodes/core/txn/unwritten.py)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TRANSFER = [Image(2, [1], 10, [1, 70, None])]
 
 
 class Behind:
-    """A state that writes when it must, beside an engine that has everything at once."""
+    """Pairs a state that flushes only when necessary with a reference engine that writes at once."""
 
     def __init__(self, rng: random.Random) -> None:
         self.drawn = Drawn(rng)
@@ -50,14 +50,14 @@ class Behind:
 
     def answers(self, sql: str) -> tuple[str, str]:
         fragments = [self.drawn.shard.fragment(sql)]
-        return told(self.state.evaluate(fragments, [], 0)), told(self.reference.evaluate(fragments))
+        return summary(self.state.evaluate(fragments, [], 0)), summary(self.reference.evaluate(fragments))
 
     @property
     def is_behind(self) -> bool:
         return self.state.applied > self.state.engine.applied
 
 
-def told(found: Evaluation) -> str:
+def summary(found: Evaluation) -> str:
     return repr((found.error, found.rows, found.images))
 
 
@@ -75,10 +75,10 @@ def test_an_evaluation_finds_what_was_applied() -> None:
             assert ours == reference, f"{behind.drawn.table.sql}: {sql} after {write}"
             kept += behind.is_behind
             written += was_behind and not behind.is_behind
-    assert min(kept, written) > TABLES, f"{kept} evaluations beside what is not written, {written} after it was"
+    assert min(kept, written) > TABLES, f"{kept} evaluations needed no flush, and {written} needed one"
 
 
-# -- when it is written
+# -- flushing
 
 
 def committed(replica: ShardReplica) -> None:
@@ -86,7 +86,7 @@ def committed(replica: ShardReplica) -> None:
     replica.append(encode(EndTxn(new_id(9), True, 50)))
 
 
-def test_it_is_written_once_a_second() -> None:
+def test_the_store_is_written_once_a_second() -> None:
     replica = ShardReplica()
     engine = replica.engine
     committed(replica)
@@ -98,11 +98,13 @@ def test_it_is_written_once_a_second() -> None:
         ticks += 1
     assert engine.applied == replica.machine.state.applied
     assert ticks <= FLUSH_TICKS
-    assert list(engine.prepared()) == [], "it ended before it would have been written"
+    assert list(engine.prepared()) == [], "the transaction ended before its prepare was written"
 
 
 @pytest.mark.parametrize(("bound", "most"), [("FLUSH_ENTRIES", 3), ("FLUSH_BYTES", 300)])
-def test_it_is_written_when_it_has_become_much(monkeypatch: pytest.MonkeyPatch, bound: str, most: int) -> None:
+def test_the_store_is_written_early_when_the_buffer_is_full(
+    monkeypatch: pytest.MonkeyPatch, bound: str, most: int
+) -> None:
     monkeypatch.setattr(shard_state, bound, most)
     replica = ShardReplica()
     written = [replica.engine.applied]
@@ -116,7 +118,7 @@ def test_it_is_written_when_it_has_become_much(monkeypatch: pytest.MonkeyPatch, 
 
 
 def test_many_rows_are_written_at_once() -> None:
-    """Their entry came before, and had its bytes counted then."""
+    """The byte limit does not catch these rows, because their entry was counted before the last flush."""
     replica = ShardReplica()
     images = [Image(2, None, 0, [100 + row, 0, None]) for row in range(MOST_IMAGES)]
     replica.append(encode(PrepareTxn(new_id(9), b"age", 1, images, [], [], 0)))
@@ -125,7 +127,7 @@ def test_many_rows_are_written_at_once() -> None:
     assert replica.engine.applied == replica.machine.state.applied
 
 
-def test_what_a_caller_does_to_an_outcome_is_not_written() -> None:
+def test_changing_a_returned_outcome_does_not_change_the_stored_one() -> None:
     replica = ShardReplica()
     replica.append(encode(AbortTxn(new_id(9), "failed", ErrorInfo("conflict", "words", "40001"))))
     for _ in range(2):
@@ -141,7 +143,7 @@ def test_what_a_caller_does_to_an_outcome_is_not_written() -> None:
     assert outcome.error.message == "words"
 
 
-def test_it_is_written_before_a_snapshot_is_read() -> None:
+def test_the_store_is_written_before_a_snapshot_is_read() -> None:
     shard = SqlShard()
     shard.ask(new_id(9), "UPDATE lines SET d = 7 WHERE a = 1 AND b = 1 AND c = 'x'")
     shard.apply()
@@ -154,7 +156,7 @@ def test_it_is_written_before_a_snapshot_is_read() -> None:
     assert [7] in decode_rows(answer.rows)[0].rows
 
 
-def test_while_the_store_is_blocked_nobody_reads_beside_it_and_nothing_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_store_refuses_reads_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     def blocked() -> None:
         raise StoreBlocked("database or disk is full")
 
@@ -187,8 +189,8 @@ def test_an_image_that_does_not_fit_stops_the_replica_when_it_is_written() -> No
     assert replica.engine.applied == before
 
 
-def test_what_the_marks_pass_goes_when_they_are_written() -> None:
-    """Marks count from their entry on, but the store lets go by those that it holds."""
+def test_expired_data_is_deleted_once_the_marks_are_written() -> None:
+    """Marks take effect when their entry is applied, but the store deletes only below its written marks."""
     replica = ShardReplica(lead=False)
     committed(replica)
     replica.machine.flush()
@@ -200,4 +202,4 @@ def test_what_the_marks_pass_goes_when_they_are_written() -> None:
     while replica.engine.outcome(new_id(9), False) is not None:
         replica.host.now += 1
         replica.machine.tick()
-        assert replica.host.now <= 2 * FLUSH_TICKS, "it stays"
+        assert replica.host.now <= 2 * FLUSH_TICKS, "the outcome was not deleted"

@@ -21,7 +21,7 @@ FOLDERS = (
     "tests/sim", "tests/core", "tests/storage", "tests/contract", "tests/scripts", "tests/runtime",
 )  # fmt: skip
 # Faults that need a rarer meeting of events than whole runs give: each is found by the one test that plays it.
-_SCRIPT = "tests/core/raft/test_scripts.py::test_script_reads_as_it_plays"
+_SCRIPT = "tests/core/raft/test_scripts.py::test_a_script_produces_its_recorded_output"
 _MEMBERS = "tests/contract/test_members.py"
 PLAYED = {
     "changed-key-locked-when-it-is-evaluated": (
@@ -32,15 +32,17 @@ PLAYED = {
         "tests/sim/test_catalog_lock.py::test_a_change_of_a_table_that_waits_for_its_rows_holds_no_lock_of_the_catalog"
     ),
     "store-installed-over-a-longer-log": f"{_SCRIPT}[r25_store_over_a_longer_log]",
-    "members-change-before-an-own-entry": f"{_MEMBERS}::test_nothing_changes_before_an_own_entry_is_chosen[raft]",
-    "members-change-twice-at-once": f"{_MEMBERS}::test_one_change_after_the_other[paxos]",
-    "members-never-chosen-outlive-a-store": f"{_MEMBERS}::test_a_store_takes_lost_members_away_with_the_log[raft]",
-    "candidate-outlives-a-store": f"{_MEMBERS}::test_who_stands_and_is_removed_by_a_store_stands_no_more[raft]",
-    "learner-counts-as-a-voter": f"{_MEMBERS}::test_a_learner_catches_up_and_is_no_part_of_a_majority[raft]",
-    "removed-member-comes-back": f"{_MEMBERS}::test_who_was_removed_does_not_come_back[raft]",
-    "leader-removes-itself": f"{_MEMBERS}::test_what_is_no_safe_step_is_refused[raft-without the leader]",
+    "members-change-before-an-own-entry": (
+        f"{_MEMBERS}::test_members_do_not_change_before_the_leaders_first_entry_is_chosen[raft]"
+    ),
+    "members-change-twice-at-once": f"{_MEMBERS}::test_a_change_is_refused_until_the_previous_one_is_chosen[paxos]",
+    "members-never-chosen-outlive-a-store": f"{_MEMBERS}::test_installing_a_store_discards_an_unchosen_change[raft]",
+    "candidate-outlives-a-store": f"{_MEMBERS}::test_a_candidate_stops_counting_itself_when_a_store_removes_it[raft]",
+    "learner-counts-as-a-voter": f"{_MEMBERS}::test_a_learner_catches_up_and_does_not_count_for_a_majority[raft]",
+    "removed-member-comes-back": f"{_MEMBERS}::test_a_removed_node_cannot_rejoin[raft]",
+    "leader-removes-itself": f"{_MEMBERS}::test_an_unsafe_change_is_refused[raft-without the leader]",
     "members-found-in-phase-1-not-asked": (
-        f"{_MEMBERS}::test_who_finds_newer_members_when_it_stands_needs_a_majority_of_them[paxos]"
+        f"{_MEMBERS}::test_a_candidate_that_finds_newer_members_needs_a_majority_of_them[paxos]"
     ),
     "node-gone-while-others-are-not-heard-of": (
         "tests/runtime/test_placement.py::test_a_node_is_not_taken_for_free_while_a_group_has_told_nothing_or_knew_less"
@@ -53,17 +55,17 @@ PLAYED = {
         "tests/runtime/test_transfer.py::test_a_leader_that_does_not_serve_yet_helps_whom_its_first_entry_may_wait_for"
     ),
     "store-half-sent-is-not-begun-anew": (
-        "tests/core/test_transfer.py::test_what_the_laggard_knows_nothing_of_goes_from_its_beginning"
+        "tests/core/test_transfer.py::test_a_transfer_unknown_to_the_laggard_starts_over"
     ),
     "row-locks-do-not-wait-for-the-prepared": (
-        "tests/core/txn/test_row_locks.py::test_who_stays_prepared_is_not_waited_for_for_ever"
+        "tests/core/txn/test_row_locks.py::test_the_wait_for_a_prepared_transaction_is_limited"
     ),
-    "cut-change-of-members-still-counts": f"{_MEMBERS}::test_a_change_that_is_lost_was_none[raft]",
+    "cut-change-of-members-still-counts": f"{_MEMBERS}::test_an_overwritten_change_has_no_effect[raft]",
     "fate-told-by-the-gateway-before-the-home": (
         "tests/runtime/test_fates.py::test_what_the_home_knows_is_told_without_the_gateway[committed]"
     ),
     "closed-without-a-round": (
-        "tests/core/txn/test_closed.py::test_it_is_told_after_a_round_begun_after_it_was_taken_and_as_it_was_taken"
+        "tests/core/txn/test_closed.py::test_a_closed_timestamp_is_reported_unchanged_after_a_new_round"
     ),
     "follower-reads-another-version": (
         "tests/core/txn/test_closed.py::test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_newer_one"
@@ -78,26 +80,30 @@ PLAYED = {
     "commit-forgotten-before-it-is-done": (
         "tests/core/txn/test_coordinator.py::test_a_decision_is_kept_until_all_participants_have_it_however_old"
     ),
-    "held-for-ever-by-a-lost-gateway": "tests/core/txn/test_interactive.py::test_a_gateway_that_is_silent_ends_it",
+    "held-for-ever-by-a-lost-gateway": (
+        "tests/core/txn/test_interactive.py::test_a_transaction_with_a_silent_gateway_is_aborted"
+    ),
     "other-shards-keep-a-step-that-failed": (
-        "tests/core/txn/test_session.py::test_what_stands_is_named_by_the_next_step_at_each_shard"
+        "tests/core/txn/test_session.py::test_the_next_step_names_the_step_that_each_shard_must_keep"
     ),
     "outdated-id-decided": (
         "tests/sim/test_outdated.py::test_an_interactive_transaction_that_is_older_did_not_happen_and_keeps_its_age"
     ),
     "end-that-waits-is-never-proposed": (
-        "tests/core/txn/test_ends.py::test_at_the_next_tick_it_is_proposed_in_any_case"
+        "tests/core/txn/test_ends.py::test_a_delayed_end_is_proposed_at_the_next_tick"
     ),
     "id-dated-by-an-old-value": ("tests/sim/test_outdated.py::test_after_a_long_rest_an_id_is_dated_by_a_fresh_value"),
     "store-that-has-fallen-back-leads": (
         "tests/sim/test_stopped.py::test_a_follower_whose_store_has_fallen_back_does_not_lead[7]"
     ),
-    "one-page-a-drain": "tests/core/paxos/test_scripts.py::test_a_script_comes_out_as_written[p17_pages_of_phase_1]",
+    "one-page-a-drain": (
+        "tests/core/paxos/test_scripts.py::test_a_script_produces_its_recorded_output[p17_pages_of_phase_1]"
+    ),
     "part-of-a-batch-left-behind": (
-        "tests/storage/test_journal_room.py::test_what_is_written_in_part_is_completed_where_it_began"
+        "tests/storage/test_journal_room.py::test_a_partly_written_batch_is_completed_in_place"
     ),
     "damage-taken-for-a-fault-of-the-statement": (
-        "tests/storage/test_damage.py::test_whoever_reads_a_damaged_page_hears_of_it[evaluated]"
+        "tests/storage/test_damage.py::test_every_read_of_a_damaged_page_fails[evaluated]"
     ),
     "newest-segment-is-not-missed": (
         "tests/storage/test_journal.py::test_a_missing_segment_is_corrupt_until_it_is_back[3]"
@@ -106,7 +112,7 @@ PLAYED = {
         "tests/runtime/test_comparison.py::test_who_differs_from_a_majority_is_told_and_nobody_else[digests4-told4-False]"
     ),
     "replica-without-its-store-stands": (
-        "tests/contract/test_lost_store.py::test_it_votes_but_neither_stands_nor_takes_over[raft]"
+        "tests/contract/test_lost_store.py::test_a_replica_without_a_store_votes_but_never_leads[raft]"
     ),
     "store-from-before-the-own-log-taken": (
         "tests/runtime/test_transfer.py"
@@ -115,21 +121,21 @@ PLAYED = {
     "segments-wait-for-all-that-is-applied": (
         "tests/runtime/test_compaction.py::test_under_load_a_log_lets_go_of_what_the_oldest_segment_needs"
     ),
-    "removed-leader-just-stops": (
-        "tests/core/paxos/test_paxos.py::test_who_was_removed_and_leads_asks_a_voter_to_take_over"
-    ),
+    "removed-leader-just-stops": ("tests/core/paxos/test_paxos.py::test_a_removed_leader_asks_a_voter_to_take_over"),
     "read-waits-for-a-round-that-runs": (
-        "tests/contract/test_replicated_log.py::test_answers_to_a_round_begun_before_do_not_confirm[paxos]"
+        "tests/contract/test_replicated_log.py::test_answers_to_an_earlier_round_do_not_confirm_a_read[paxos]"
     ),
     "read-index-not-waited-for": (
         "tests/contract/test_replicated_log.py"
-        "::test_a_read_waits_for_what_others_have_applied_and_the_leaders_own_disk_has_not[paxos]"
+        "::test_a_read_waits_for_the_leaders_slow_disk_if_others_have_applied_more[paxos]"
     ),
     "transfer-given-up-within-its-term": (
         "tests/contract/test_replicated_log_faults.py"
-        "::test_who_refused_a_proposal_for_an_heir_that_is_gone_does_not_go_on_in_its_epoch[raft]"
+        "::test_a_failed_handover_that_refused_a_proposal_ends_the_epoch[raft]"
     ),
-    "removed-are-told-before-it-is-settled": f"{_MEMBERS}::test_who_was_removed_goes_when_others_can_do_without[paxos]",
+    "removed-are-told-before-it-is-settled": (
+        f"{_MEMBERS}::test_a_removed_node_is_not_needed_once_the_change_is_settled[paxos]"
+    ),
 }
 
 # What a check was made for must be found by that check; it may be that another one sees it in an earlier seed.
