@@ -88,7 +88,7 @@ def check(config: Config) -> int:
     from nodes.errors import StoreError
     from nodes.wire.credentials import CLIENT
 
-    host, port = config.nodes[config.node]
+    host, port = config.nodes.get(config.node, config.advertise)
     secret = config.secrets()[CLIENT]
     try:
         with Cluster.connect(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", secret=secret) as cluster:

@@ -138,10 +138,11 @@ class Inquiries:
             else:
                 then(fate_of_key(text, known, since))
 
-        self.ask_key(key, fence, since, self._deadline(timeout_ms), ended)
+        self.ask_key(text, key, fence, since, self._deadline(timeout_ms), ended)
 
     def ask_key(
         self,
+        text: str,
         key: bytes,
         fence: bool,
         since: int,
@@ -149,7 +150,7 @@ class Inquiries:
         then: Callable[[KeyKnown | None, StoreError | None], None],
     ) -> None:
         """Asks a key's home for its record. The home answers at a read index that it takes after this call."""
-        self._ask(KeyQuestion, (key, fence, since), deadline, then)
+        self._ask(KeyQuestion, (text, key, fence, since), deadline, then)
 
     def refresh_catalog(self, deadline: int, then: Callable[[StoreError | None], None]) -> None:
         """Calls `then` when the catalog here has every DDL that was committed before this call, or with an error."""

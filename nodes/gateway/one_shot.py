@@ -188,6 +188,8 @@ class OneShot:
         self._txn = txn = attempts.mint(home, self.user)
         self.id, self._results = ids.to_text(txn), None
         self._age = self._age or ages.undated(txn)
+        if self._on_named is not None:
+            self._on_named(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         self._record = record = around.trace.begin(
             txn,
@@ -198,8 +200,6 @@ class OneShot:
             is_canary=self.bounds[0].kept == CANARY_TABLE,
         )
         record.add_locks(self.bounds)
-        if self._on_named is not None:
-            self._on_named(self.id)
         self._gateway.statistics.current[txn] = self.bounds
         ended: Future[End] = Future()
         attempts.begin(Attempt(txn, self._age, parts, deadline, around, accept=self._on_votes, then=ended.resolve))
@@ -288,7 +288,9 @@ class OneShot:
             failure.info.transaction = key.text
             raise failure
         answer: Future[KeyKnown] = Future()
-        self._gateway.inquiries.ask_key(key.key, fence=False, since=0, deadline=self._deadline, then=answer.resolve)
+        self._gateway.inquiries.ask_key(
+            key.text, key.key, fence=False, since=0, deadline=self._deadline, then=answer.resolve
+        )
         known = await answer
         if known.record is None:
             failure.info.detail = {**failure.info.detail, "known_since": known.known_since}

@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, ClassVar
-from uuid import UUID
 
 from nodes import ids
 from nodes.core.host import GATEWAY
@@ -171,13 +170,14 @@ class KeyQuestion(Question):
         self,
         surroundings: Surroundings,
         number: int,
+        text: str,
         key: bytes,
         fence: bool,
         since: int,
         deadline: int,
         then: Then,
     ) -> None:
-        self._key = key
+        self._text = text  # the user knows the key by this name only
         home = ids.key_home(key, surroundings.coordinators)
         super().__init__(surroundings, home, AskKey(number, key, surroundings.node, fence, since), deadline, then)
 
@@ -189,7 +189,7 @@ class KeyQuestion(Question):
 
     def no_answer(self) -> StoreError:
         words = f"the home of this key ({self.group}) did not answer by the deadline; ask again"
-        return OutcomeUnknown(words, transaction=str(UUID(bytes=self._key)), retryable=True)
+        return OutcomeUnknown(words, transaction=self._text, retryable=True)
 
 
 class FateQuestion(Question):

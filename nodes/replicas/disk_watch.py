@@ -27,7 +27,9 @@ class DiskWatch:
     def look(self, trouble: str) -> None:
         """Updates the state from the `trouble` of the node and its journal, or else from a store's."""
         driver = self._driver
-        trouble = trouble or next((group.store.trouble for group in driver.groups.values() if not group.stopped), "")
+        trouble = trouble or next(
+            (group.store.trouble for group in driver.groups.values() if not group.stopped and group.store.trouble), ""
+        )
         if bool(trouble) != bool(self.trouble):
             self._since = driver.now
             driver.changes.note(DISK_LOW if trouble else DISK_OK, driver.node)

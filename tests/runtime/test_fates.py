@@ -208,3 +208,13 @@ def test_a_connection_that_is_back_in_time_costs_nothing() -> None:
     assert first == again
     passing.on_relayed(Relayed(first.number))
     assert told == [[]]
+
+
+def test_an_unanswered_question_names_the_key_as_its_user_wrote_it() -> None:
+    """Fencing the stored digest instead would report "aborted" for a key that may still commit."""
+    asked, key = Asked(), "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
+    errors: list[Any] = []
+    asked.inquiries.ask_fate(key, True, 50, errors.append, user=7)
+    asked.around.now = 1
+    asked.inquiries.tick()
+    assert [error.info.transaction for error in errors] == [key]
