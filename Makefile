@@ -11,12 +11,12 @@ CORES := tests/contract tests/core tests/sim tests/sql tests/storage tests/wire
 
 # What the tests start or look through: PostgreSQL servers as peers and for Django, Redis as broker, bubblewrap to run the
 # composition's services in sandboxes, curl as a user has it, strace to see what reached the disk, patch to plant faults,
-# a browser for the admin, clocks that are off; a compiler for the nodes.
+# a browser for the admin, clocks that are off; a compiler for the nodes; Prometheus and Alertmanager.
 TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromium fonts-dejavu-core libfaketime \
-	gcc python3-dev
+	gcc python3-dev prometheus prometheus-alertmanager
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
-	reset fresh image venv packages
+	drill reset fresh image venv packages
 
 help:
 	@echo "make up       start the cluster, the web server, a Celery worker and beat; Ctrl-C ends them"
@@ -32,6 +32,7 @@ help:
 	@echo "make histories the self-check's workloads while faults of every kind strike, judged (ROUNDS=10)"
 	@echo "make harm     32 attackers at work for a minute, and what others notice (ONLY=log_ins,wounds EACH=1)"
 	@echo "make failover how long a lost leader is missed, and elections that nobody needed (ROUNDS=50 MINUTES=10)"
+	@echo "make drill    six faults under load, and what reports each first (ARGS=\"--steady 60\"); needs root"
 	@echo "make soak     full load for long: memory and disk stay flat (MINUTES=30)"
 	@echo "make bench    the benchmarks, peers included"
 	@echo "make reset    delete the home and its data, after asking"
@@ -96,6 +97,9 @@ harm: compiled
 failover: MINUTES = 10
 failover: venv
 	$(PYTHON) -m tests.e2e.failover --rounds $(ROUNDS) --minutes $(MINUTES)
+
+drill: packages venv
+	$(PYTHON) -m tests.e2e.drill $(ARGS)
 
 soak: venv
 	$(PYTHON) -m tests.e2e.soak --minutes $(MINUTES)

@@ -37,6 +37,7 @@ x-node: &node
 x-node-environment: &node-environment
   TXSTORE_NODES_AT: &nodes-at n1:7101,n2:7101,n3:7101
   TXSTORE_LISTEN: 0.0.0.0:7101
+  TXSTORE_METRICS: 0.0.0.0:9101
   TXSTORE_DATA: /var/lib/txstore
   TXSTORE_SECRETS: /run/secrets
   # Fixed by the founding, the first time that the nodes meet: later they must stay what they were.
@@ -54,6 +55,15 @@ x-front: &front
     TXSTORE_NODES_AT: *nodes-at
     DATABASE_URL_FILE: /run/secrets/database-url
     TXSTORE_BROKER_URL_FILE: /run/secrets/broker-url
+
+# `docker compose --profile monitoring up` also starts the services that have these settings.
+x-monitoring: &monitoring
+  profiles: [monitoring]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  restart: unless-stopped
+  logging: *logging
+  networks: [monitoring]
 
 services:
   n1:
@@ -83,11 +93,13 @@ services:
   web:
     <<: *front
     command: [python, -m, txstore.web, --address, 0.0.0.0]
-    secrets: [api-token, cluster-secret, django-secret-key, database-url, broker-url]
+    secrets: [api-token, cluster-secret, django-secret-key, database-url, broker-url, alertmanager-password]
+    networks: [store, front, monitoring]
     environment:
       <<: *front-environment
       TXSTORE_WEB_PORT: "8000"
       TXSTORE_ALLOWED_HOSTS: ${TXSTORE_ALLOWED_HOSTS:-localhost,127.0.0.1,[::1]},web
+      TXSTORE_ALERTMANAGER_PASSWORD_FILE: /run/secrets/alertmanager-password
       TXSTORE_PROXIES: ${TXSTORE_PROXIES:-0}
       OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
       OTEL_TRACES_SAMPLER: ${OTEL_TRACES_SAMPLER:-parentbased_traceidratio}
@@ -163,16 +175,67 @@ services:
       start_period: 60s
       start_interval: 1s
 
+  prometheus:
+    <<: *monitoring
+    image: prom/prometheus:v2.53.4
+    command: [--config.file=/config/prometheus.yml, --storage.tsdb.path=/prometheus, "--web.listen-address=0.0.0.0:9090"]
+    networks: [store, monitoring]
+    ports: ["127.0.0.1:9090:9090"]
+    volumes: ["./prometheus:/config:ro", "prometheus-data:/prometheus"]
+    healthcheck:
+      test: [CMD, promtool, query, instant, "http://prometheus:9090", "1"]
+      interval: 15s
+      timeout: 5s
+      start_period: 60s
+      start_interval: 1s
+
+  alertmanager:
+    <<: *monitoring
+    image: prom/alertmanager:v0.28.1
+    command: [--config.file=/config/alertmanager.yml, --storage.path=/alertmanager, --cluster.listen-address=,
+              "--web.listen-address=0.0.0.0:9093"]
+    ports: ["127.0.0.1:9093:9093"]
+    secrets: [alertmanager-password]
+    volumes: ["./alertmanager:/config:ro", "alertmanager-data:/alertmanager"]
+    healthcheck:
+      test: [CMD, amtool, "--alertmanager.url=http://alertmanager:9093", alert, query]
+      interval: 15s
+      timeout: 5s
+      start_period: 60s
+      start_interval: 1s
+
+  grafana:
+    <<: *monitoring
+    image: grafana/grafana:11.6.0
+    environment:
+      GF_SECURITY_ADMIN_PASSWORD__FILE: /run/secrets/grafana-password
+    ports: ["127.0.0.1:3000:3000"]
+    secrets: [grafana-password]
+    volumes:
+      - ./grafana/datasources:/etc/grafana/provisioning/datasources:ro
+      - ./grafana/dashboards:/etc/grafana/provisioning/dashboards:ro
+      - grafana-data:/var/lib/grafana
+    healthcheck:
+      test: [CMD, wget, -q, -O, /dev/null, "http://grafana:3000/api/health"]
+      interval: 15s
+      timeout: 5s
+      start_period: 60s
+      start_interval: 1s
+
 networks:
   # Who is not in it cannot reach a node, nor the other way round.
   store: {}
   front: {}
+  monitoring: {}
 
 volumes:
   n1-data: {}
   n2-data: {}
   n3-data: {}
   postgres-data: {}
+  prometheus-data: {}
+  alertmanager-data: {}
+  grafana-data: {}
 
 secrets:
   api-token: {file: secrets/api-token}
@@ -183,6 +246,8 @@ secrets:
   django-secret-key: {file: secrets/django-secret-key}
   postgres-password: {file: secrets/postgres-password}
   redis-password: {file: secrets/redis-password}
+  alertmanager-password: {file: secrets/alertmanager-password}
+  grafana-password: {file: secrets/grafana-password}
   database-url: {file: secrets/database-url}
   broker-url: {file: secrets/broker-url}
   redis.conf: {file: secrets/redis.conf}

@@ -39,7 +39,7 @@ make() {
 }
 
 for name in api-token admin-password node-secret cluster-secret operator-secret django-secret-key postgres-password \
-    redis-password; do
+    redis-password alertmanager-password grafana-password; do
     make "$name" "$(random)"
 done
 make database-url "postgres://txstore:$(cat "$folder/postgres-password")@postgres:5432/txstore"

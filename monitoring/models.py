@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from django.db import models
 
+from monitoring.alerts.models import Alert as Alert
 from monitoring.checks import verdicts
 from monitoring.history.models import Rollup as Rollup
 from monitoring.invariants.models import Invariant as Invariant
@@ -89,6 +90,9 @@ class Flip(models.Model):
     before = models.CharField(max_length=8, choices=STATE_CHOICES)
     after = models.CharField(max_length=8, choices=STATE_CHOICES)
     cause = models.TextField()
+    is_muted = models.BooleanField(
+        "muted", default=False, db_default=False, help_text="a silence or an inhibition kept it back"
+    )
     told_at = models.DateTimeField(null=True, blank=True)
 
     class Meta:

@@ -24,6 +24,7 @@ MENU = {
         ("Tables", "table", "monitoring:tables"),
     ),
     "Health": (
+        ("Alerts", "notifications", "alerts"),
         ("Health checks", "monitor_heart", "admin:monitoring_standing_changelist"),
         ("Health events", "history", "admin:monitoring_flip_changelist"),
         ("Check results", "checklist", "admin:monitoring_checkresult_changelist"),

@@ -16,7 +16,7 @@ from django.conf import settings
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from monitoring.alerts import notify
+from monitoring.alerts import dispatch, lifecycle, notify
 from monitoring.checks import collect, record, runs, signs
 from monitoring.checks.health import RUN_CHECK, SELFCHECK
 from monitoring.history import rollup, store
@@ -60,10 +60,17 @@ def copy_statistics() -> None:
         usage.copy(collect.cluster(), timezone.now())
 
 
+@shared_task(name="monitoring.send_alerts")
+def send_alerts() -> None:
+    """Delivers the notifications that are due."""
+    dispatch.run(timezone.now())
+
+
 @shared_task(name="monitoring.thin")
 def thin() -> None:
     """Delete what is too old, and most of what is not new."""
     record.thin(timezone.now())
+    lifecycle.thin(timezone.now())
     verdict.thin(timezone.now())
     usage.thin(timezone.now())
     store.thin()

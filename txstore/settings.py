@@ -102,10 +102,14 @@ DATA_UPLOAD_MAX_MEMORY_SIZE = MAX_BODY_BYTES
 
 WEB_LIMITS = limits_from(os.environ)
 
-# The monitoring app reaches the cluster, the registered databases and the webhook through these settings.
+# The monitoring app reaches the cluster, the registered databases and the receivers of alerts through these settings.
 STORE_CLIENT = "txstore.store.cluster"
 DATABASE_CONDITIONS = "txstore.databases.condition.conditions"
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
+ALERTMANAGER_URL = environment.alertmanager_url(ENVIRONMENT)
+ALERTMANAGER_PASSWORD = environment.alertmanager_password(ENVIRONMENT)
+PUBLIC_URL = environment.public_url(ENVIRONMENT)
+globals().update(environment.mail(ENVIRONMENT))
 
 # Tasks store no results, and the admin sets their intervals.
 _broker = environment.broker(ENVIRONMENT, HOME)

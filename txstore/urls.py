@@ -9,6 +9,7 @@ from django.views.generic import RedirectView
 from txstore.accounts import logins
 from txstore.api import errors
 from txstore.api.endpoints import (
+    alerts,
     cluster,
     fates,
     health,
@@ -67,6 +68,7 @@ urlpatterns = [
     path("api/v1/tokens/<str:id>", tokens.TokenView.as_view()),
     path("api/v1/health", health.HealthView.as_view()),
     path("api/v1/health/flips", health.FlipsView.as_view()),
+    path("api/v1/alerts", alerts.AlertsView.as_view()),
     path("api/schema/", schema.DocumentView.as_view(), name="schema"),
     path("api/docs/", schema.DocumentPage.as_view()),
     re_path("^api(?:/|$)", errors.no_such_path),
@@ -74,6 +76,8 @@ urlpatterns = [
     path("healthz", health.healthz),
     path("readyz", health.readyz),
     path("metrics", metrics),
+    path("hooks/", include([path("alertmanager", alerts.alertmanager_hook)])),
+    path("admin/alerts/", include("txstore.pages.alerts")),
     path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
     path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),

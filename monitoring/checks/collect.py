@@ -9,6 +9,7 @@ being asked for waits for them. So a cluster that is slow to answer is not asked
 from __future__ import annotations
 
 import time
+from functools import cache, partial
 from typing import Any
 
 from django.conf import settings
@@ -16,9 +17,11 @@ from django.utils.module_loading import import_string
 
 from monitoring.checks.canary import Canary
 from monitoring.checks.databases import Condition
+from monitoring.checks.metric_rules import Readings
 from monitoring.checks.rules import Sight, Trial
 from monitoring.checks.verdicts import FAIL
 from monitoring.invariants.status import samples as invariants
+from monitoring.metrics import recent
 from monitoring.metrics.shared import Shared
 from nodes.client import Cluster
 from nodes.errors import StoreError
@@ -69,6 +72,11 @@ def _ask_status() -> Sight:
 _status, _node_samples = Shared(_ask_status), Shared(_ask_samples)
 
 
+def readings() -> Readings:
+    """Returns the current metrics, which can be compared with the stored scrapes."""
+    return Readings(status(), cache(partial(recent.window, samples=node_samples())))
+
+
 def canary() -> Trial:
     """A transaction of the canary, made now."""
     global _pair
@@ -93,4 +101,10 @@ def databases() -> list[Condition]:
     return found
 
 
-SOURCES: dict[str, Any] = {"status": status, "canary": canary, "databases": databases, "invariants": invariants}
+SOURCES: dict[str, Any] = {
+    "status": status,
+    "metrics": readings,
+    "canary": canary,
+    "databases": databases,
+    "invariants": invariants,
+}

@@ -21,6 +21,7 @@ from monitoring.checks.rules import ADVICE, CHECKS, CLUSTER, LATE, SELF_CHECK, S
 from monitoring.checks.verdicts import FAIL, OK, SEVERITY, UNKNOWN, Sample, Standing, worst
 
 LEADER = "group_leader"  # without one the store does not serve, whether its check is on or not
+FROM_NODES = ("status", "metrics")
 HEADLINES = {
     ("node_answers", FAIL): "{} has not answered",
     (LEADER, FAIL): "{} has had no leader",
@@ -132,7 +133,7 @@ def diagnose(
     }
     programs = [_now(WATCH, each, now) for each in seen[WATCH]]
     checks[WATCH] = Judged(True, False, [*programs, _late(records, programs, now)])
-    told = [check for check in checks if not (silence and check in CHECKS and CHECKS[check].source == "status")]
+    told = [check for check in checks if not (silence and check in CHECKS and CHECKS[check].source in FROM_NODES)]
     silent = {each.subject for each in checks["node_answers"].reasons() if each.state == FAIL}
     reasons = [
         reason

@@ -15,7 +15,8 @@ from datetime import timedelta
 from django.db import DatabaseError, InterfaceError, close_old_connections
 from django.utils import timezone
 
-from monitoring.alerts import notify
+from monitoring.alerts import dispatch, notify
+from monitoring.alerts.models import Alert
 from monitoring.checks import health, record
 from monitoring.checks.rules import WATCH
 from monitoring.checks.verdicts import Sample
@@ -60,7 +61,9 @@ def look() -> None:
 
 
 def tell() -> None:
-    """Tell of these flips, also those that could not be told before. The worker is not asked: it may have stopped."""
+    """Sends the notifications that the worker may be unable to send, including those that failed before."""
+    if Alert.objects.own().open().filter(check_name=WATCH).exists():
+        dispatch.run(timezone.now())
     young = Flip.objects.filter(check_name=WATCH, told_at=None, at__gt=timezone.now() - TOLD_WITHIN).order_by("id")
     for flip in young:
         if notify.is_news(flip.before, flip.after):

@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 
 from django.db import transaction
 
+from monitoring.alerts import lifecycle
 from monitoring.checks import verdicts
 from monitoring.checks.rules import SELF_CHECK
 from monitoring.checks.verdicts import FAIL, OK, SEVERITY, Change, Sample
@@ -78,7 +79,9 @@ def record(run: Run, samples: Sequence[Sample], patience: int, *, is_part: bool 
         if _is_overtaken(run):
             samples, is_part = [sample for sample in samples if sample.certain and sample.state == FAIL], True
         after, changes = verdicts.judge(before, samples, run.at, patience)
-        _keep_standings(run.check, before, before | after if is_part else after)
+        after = before | after if is_part else after
+        _keep_standings(run.check, before, after)
+        lifecycle.follow(run.check, after, run.at)
         return [_keep_flip(run, change) for change in changes]
 
 

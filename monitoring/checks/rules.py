@@ -10,40 +10,23 @@ never OK. A threshold is the first value that is too much, for space the last th
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from statistics import median_low
 from typing import Any, ClassVar
 
+from monitoring.checks.base import CLUSTER, MIB, Check, Known, Sight, Status, parted, unjudged, unseen
 from monitoring.checks.databases import Condition, faults
-from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing, worst
-from nodes.ids import node_name
+from monitoring.checks.metric_rules import METRIC_CHECKS
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, worst
 
-CLUSTER = "cluster"
 SELF_CHECK = "self_check"  # judged by its own checker (selfcheck/), not by a rule
 WATCH, LATE = "watch", "checks"  # whether the checks run at all: judged by the web server, as they cannot say it
 PROGRAMS = ("worker", "beat")
 SILENT_S = 20.0  # worker and beat give a sign of life four times as often
 START_S = 60.0  # a busy machine needs this long to start them
-MIB = 1 << 20
-PATIENCE_MAX = 100
 CLOCK_SET_TOLD_MS = 60_000
 UNCOMPARED_S = 300
-
-Known = Mapping[str, Standing]
-Status = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class Sight:
-    """A wide status of the cluster (nodes/reports/status.py has its shape), or why there is none. `silent_s`: for how
-    long this process has had no answer. `last`: the last status that came."""
-
-    status: Status | None
-    why: str = ""
-    silent_s: float = 0.0
-    last: Status | None = None
 
 
 @dataclass(frozen=True)
@@ -53,41 +36,6 @@ class Trial:
     state: str
     words: str
     took_ms: float | None = None
-
-
-@dataclass(frozen=True, kw_only=True)
-class Check:
-    """What all checks have. `patience`: the samples in a row that it takes to move a state; `every_s`: the interval
-    that a new home begins with."""
-
-    name: ClassVar[str]
-    title: ClassVar[str]
-    source: ClassVar[str]
-    advice: ClassVar[str]
-    every_s: ClassVar[int] = 5
-
-    patience: int = 2
-
-    def __post_init__(self) -> None:
-        if type(self.patience) is not int or not 1 <= self.patience <= PATIENCE_MAX:
-            raise ValueError(f"patience must be a whole number from 1 to {PATIENCE_MAX}, not {self.patience!r}")
-        for name, value in self.thresholds().items():
-            if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
-                raise ValueError(f"{name} must be a number that is not negative, not {value!r}")
-
-    def thresholds(self) -> dict[str, Any]:
-        """Every field with its value."""
-        return {each.name: getattr(self, each.name) for each in fields(self)}
-
-    def judge(self, facts: Any, known: Known) -> list[Sample]:
-        """A sample of each subject."""
-        raise NotImplementedError
-
-
-def unjudged(known: Known, state: str, why: str) -> list[Sample]:
-    """The same sample of all that is known, or of the cluster where nothing is."""
-    values = {subject: standing.value for subject, standing in known.items()} or {CLUSTER: None}
-    return [Sample(subject, state, why, value) for subject, value in values.items()]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,8 +49,7 @@ class StatusCheck(Check):
     def judge(self, facts: Sight, known: Known) -> list[Sample]:
         if facts.status is None:
             return unjudged(known, self.blind, facts.why)
-        gone = [node_name(node) for node in facts.status["gone"]]
-        return [*self.seen(facts.status, known), *_parted(gone, known)]
+        return [*self.seen(facts.status, known), *parted(facts.status, known)]
 
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         """A sample of each subject in the status."""
@@ -115,9 +62,17 @@ class NodeAnswers(StatusCheck):
 
     name = "node_answers"
     title = "Node answers"
+    label = "node"
     advice = "Its log says why it ended; one that runs is overloaded, or cut off from the others."
 
     blind = FAIL
+
+    def promql(self) -> dict[str, str]:
+        none_answers = 'label_replace(max(txstore_cluster_up) == 0, "node", "cluster", "", "")'
+        return {
+            WARN: "max by (node) (changes(txstore_node_starts_total[1m])) > 0",
+            FAIL: f"max by (node) (txstore_node_up) == 0 or on () {none_answers}",
+        }
 
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         for node in status["nodes"]:
@@ -139,7 +94,11 @@ class GroupLeader(StatusCheck):
 
     name = "group_leader"
     title = "Group has a leader"
+    label = "group"
     advice = "It takes no writes until a majority of its nodes is connected: see which nodes do not answer."
+
+    def promql(self) -> dict[str, str]:
+        return {FAIL: "max by (group) (txstore_group_has_leader) == 0"}
 
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         if not status["groups"]:
@@ -147,7 +106,10 @@ class GroupLeader(StatusCheck):
         for group in status["groups"]:
             name, leader = group["group"], group["leader"]
             if leader is None:
-                yield Sample(name, FAIL, f"{name} has no leader: it takes no writes")
+                voters = len(group["members"])
+                up = sum(each["node"] in group["members"] and not each["stopped"] for each in group["replicas"])
+                why = "" if 2 * up > voters else f"; it lacks a quorum, with {up} of {voters} voters"
+                yield Sample(name, FAIL, f"{name} has no leader: it takes no writes{why}")
             else:
                 yield Sample(name, OK, f"n{leader} leads {name}")
 
@@ -160,10 +122,19 @@ class ReplicaLag(StatusCheck):
 
     name = "replica_lag"
     title = "Replica lag"
+    label = "node"
     advice = "It catches up by itself, unless its disk or processor is full. For one that stopped, see the log."
 
     warn_entries: float = 1_000
     fail_entries: float = 10_000
+
+    def promql(self) -> dict[str, str]:
+        lag = "max by (node) (txstore_replica_lag_entries)"
+        uncompared = f"txstore_replica_lag_entries and on (group) txstore_group_compared_seconds >= {UNCOMPARED_S}"
+        return {
+            WARN: f"{lag} >= {self.warn_entries} or max by (node) ({uncompared})",
+            FAIL: f"{lag} >= {self.fail_entries} or max by (node) (txstore_replica_is_stopped) == 1",
+        }
 
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         of_node: dict[int, list[tuple[str, dict[str, Any]]]] = {}
@@ -173,7 +144,7 @@ class ReplicaLag(StatusCheck):
                 if replica["node"] not in group["learners"]:
                     of_node.setdefault(replica["node"], []).append((group["group"], replica))
         for node in status["nodes"]:
-            yield self._sample(node, of_node.get(node["node"], []), compared) if node["up"] else _unseen(node)
+            yield self._sample(node, of_node.get(node["node"], []), compared) if node["up"] else unseen(node)
 
     def _sample(
         self, node: dict[str, Any], replicas: list[tuple[str, dict[str, Any]]], compared: dict[str, int | None]
@@ -205,6 +176,10 @@ class InDoubtAge(StatusCheck):
     warn_ms: float = 10_000
     fail_ms: float = 60_000
 
+    def promql(self) -> dict[str, str]:
+        age = "max(txstore_in_doubt_oldest_seconds)"
+        return {WARN: f"{age} >= {self.warn_ms / 1_000}", FAIL: f"{age} >= {self.fail_ms / 1_000}"}
+
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         count, oldest_ms = status["in_doubt"]["count"], status["in_doubt"]["oldest_ms"]
         state = _level(oldest_ms, self.warn_ms, self.fail_ms)
@@ -218,15 +193,23 @@ class DiskSpace(StatusCheck):
 
     name = "disk_space"
     title = "Disk space"
+    label = "node"
     advice = "Make room on its disk, but delete nothing of the store by hand."
 
     warn_mib: float = 2_048
     fail_mib: float = 512
 
+    def promql(self) -> dict[str, str]:
+        free = "min by (node) (txstore_disk_free_bytes)"
+        return {
+            WARN: f"{free} < {self.warn_mib * MIB}",
+            FAIL: f"{free} < {self.fail_mib * MIB} or max by (node) (txstore_disk_refuses_writes) == 1",
+        }
+
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         for node in status["nodes"]:
             if node["free_bytes"] is None:
-                yield _unseen(node)
+                yield unseen(node)
                 continue
             free_mib, refusal = node["free_bytes"] / MIB, node.get("refusal")
             state = FAIL if refusal or free_mib < self.fail_mib else WARN if free_mib < self.warn_mib else OK
@@ -241,16 +224,21 @@ class ClockDifference(StatusCheck):
 
     name = "clock_difference"
     title = "Clock difference"
+    label = "node"
     advice = "See to the time service of its machine."
 
     warn_ms: float = 500
     fail_ms: float = 10_000
 
+    def promql(self) -> dict[str, str]:
+        offset = "max by (node) (abs(txstore_clock_offset_seconds))"
+        return {WARN: f"{offset} >= {self.warn_ms / 1_000}", FAIL: f"{offset} >= {self.fail_ms / 1_000}"}
+
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         clocks = [node["clock_ahead_ms"] for node in status["nodes"] if node["clock_ahead_ms"] is not None]
         for node in status["nodes"]:
             if node["clock_ahead_ms"] is None:
-                yield _unseen(node)
+                yield unseen(node)
                 continue
             ahead_ms = node["clock_ahead_ms"] - median_low(clocks)
             words = f"{node['name']} is {abs(ahead_ms)} ms {'ahead of' if ahead_ms > 0 else 'behind'} the middle clock"
@@ -338,21 +326,11 @@ def _level(value: float, warn: float, fail: float) -> str:
     return FAIL if value >= fail else WARN if value >= warn else OK
 
 
-def _unseen(node: dict[str, Any]) -> Sample:
-    why = f"{node['name']} {node['error']}" if not node["up"] else f"{node['name']} did not say"
-    return Sample(node["name"], UNKNOWN, why)
-
-
-def _parted(gone: Sequence[str], known: Known) -> list[Sample]:
-    """What was wrong with a node ends when it was removed."""
-    words = "{} was removed from the cluster"
-    return [Sample(name, OK, words.format(name)) for name in gone if name in known and known[name].state != OK]
-
-
 CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, Canary, Databases, Invariants,
+        *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCH: "Watch"}

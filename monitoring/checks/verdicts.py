@@ -100,3 +100,8 @@ def judge(
 def worst(states: Iterable[str]) -> str:
     """The worst of them; UNKNOWN of none."""
     return max(states, key=SEVERITY.__getitem__, default=UNKNOWN)
+
+
+def is_bad(state: str) -> bool:
+    """Returns whether a state raises an alert."""
+    return state in (WARN, FAIL)

@@ -10,6 +10,8 @@ from typing import Any
 from django.db import DatabaseError, InterfaceError
 from django.utils import timezone
 
+from monitoring.alerts.catalog import SEVERITIES
+from monitoring.alerts.models import FIRING, Alert
 from monitoring.checks import collect, health
 from monitoring.checks.rules import CLUSTER, Sight
 from monitoring.checks.verdicts import SEVERITY
@@ -74,3 +76,6 @@ def _of_health(sight: Sight) -> Iterator[Sample]:
     for program, at in SignOfLife.objects.values_list("program", "at"):
         silent_s = health.ages.age_s(program, at, (timezone.now() - at).total_seconds())
         yield sample("txstore_celery_silent_seconds", silent_s, program=program)
+    firing = list(Alert.objects.own().filter(state=FIRING).values_list("severity", flat=True))
+    for state, severity in SEVERITIES.items():
+        yield sample("txstore_alerts_firing", firing.count(state), severity=severity)

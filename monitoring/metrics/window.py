@@ -6,7 +6,7 @@
     window.quantiles(0.99, "txstore_transaction_duration_seconds", by=("kind",))
 
 Each method returns a number for every combination of the labels in `by`. Samples that differ in other labels only are
-added up, or the largest one is taken.
+added up, or the largest one is taken. `where` selects by label: {"kind": "read"}, or {"kind": "!read"} for all others.
 """
 
 from __future__ import annotations
@@ -99,4 +99,6 @@ def _only(labels: Labels, names: Sequence[str]) -> Labels:
 
 
 def _fits(labels: Labels, where: Mapping[str, str] | None) -> bool:
-    return not where or all(dict(labels).get(name) == value for name, value in where.items())
+    return not where or all(
+        (dict(labels).get(name) == text.removeprefix("!")) != text.startswith("!") for name, text in where.items()
+    )

@@ -374,6 +374,20 @@ AROUND = (
         ("database",),
         WEB,
     ),
+    Metric(
+        "txstore_alerts_firing",
+        GAUGE,
+        "Alerts that fire now, muted ones too. The page Alerts lists them.",
+        ("severity",),
+        WEB,
+    ),
 )
 
-METRICS = {metric.name: metric for metric in (*TRANSACTIONS, *REPLICAS, *JOURNAL, *PROCESS, *AROUND)}
+SECTIONS = {
+    "Transactions": TRANSACTIONS,
+    "Replicas": REPLICAS,
+    "Journal": JOURNAL,
+    "Node processes": PROCESS,
+    "What the web server adds": AROUND,
+}
+METRICS = {metric.name: metric for section in SECTIONS.values() for metric in section}

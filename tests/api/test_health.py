@@ -126,3 +126,13 @@ def test_its_answers_are_described_for_openapi():
     described = paths[f"{PATH}/flips"]["get"]
     assert {parameter["name"] for parameter in described["parameters"]} == {"limit", "after", "check", "subject"}
     assert described["responses"]["200"]["content"]["application/json"]["schema"]["$ref"].endswith("/FlipPageForm")
+
+
+def test_alerts_are_listed_by_state_and_in_pages(api):
+    for run, states in enumerate((["fail", "warn", "fail"], ["fail", "warn", "ok"])):
+        samples = [Sample(f"n{number}", state, "?") for number, state in enumerate(states, 1)]
+        record(Run(str(run), "disk_space", START, 3), samples, 1)
+    first = api.get("/api/v1/alerts?limit=1").json()
+    pages = [first, api.get(first["next"]).json(), api.get("/api/v1/alerts?state=resolved").json()]
+    assert [[each["subject"] for each in page["results"]] for page in pages] == [["n2"], ["n1"], ["n3"]]
+    assert first["results"][0]["runbook_url"] == "/docs/monitoring#disk_space"

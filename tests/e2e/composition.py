@@ -14,6 +14,7 @@ from typing import Any
 
 import yaml
 
+from nodes.runtime.config import METRICS
 from nodes.runtime.config import VARIABLES as NODE_VARIABLES
 from nodes.wire.credentials import CLIENT, FILES, OPERATOR
 
@@ -24,6 +25,7 @@ OURS = "txstore"
 # Beat cannot be asked: when it falls silent, the checks that it sends turn stale.
 SILENT = "beat"
 CREDENTIALS = {"web": {FILES[CLIENT]}, "worker": {FILES[CLIENT], FILES[OPERATOR]}}  # a node has all
+MONITORING = {"prometheus": "9090", "alertmanager": "9093", "grafana": "3000"}  # the profile, with its ports
 HEALTHY, COMPLETED = "service_healthy", "service_completed_successfully"
 VARIABLE = re.compile(r"\$(?:(\$)|\{(\w+):-([^}]*)\}|(.?))")
 
@@ -96,6 +98,7 @@ def _declared(compose: Compose) -> Iterator[str]:
     for name, service in compose["services"].items():
         for kind in used:
             entries = {str(entry).partition(":")[0] for entry in service.get(kind, [])}
+            entries -= {each for each in entries if each.startswith("./") and (FOLDER / each).is_dir()}
             used[kind] |= entries
             yield from (f"{name}: {each} is none of {kind}" for each in sorted(entries - compose[kind].keys()))
     for kind, names in used.items():
@@ -110,7 +113,9 @@ def _secrets(compose: Compose) -> Iterator[str]:
             yield f"secrets: {secret['file']} is not made by secrets.sh"
     for name, service in compose["services"].items():
         named = set(re.findall(r"/run/secrets/([a-z.-]+)", str(service)))
-        yield from (f"{name}: names the secret {each}, and is not given it" for each in named - set(service["secrets"]))
+        yield from (
+            f"{name}: names the secret {each}, and is not given it" for each in named - set(service.get("secrets", []))
+        )
 
 
 def _credentials(compose: Compose) -> Iterator[str]:
@@ -126,12 +131,13 @@ def _script() -> str:
 
 
 def _ports(compose: Compose) -> Iterator[str]:
-    """Only the web server is reached from the host, and only on 127.0.0.1."""
+    """Only the web server and the monitoring servers are reached from the host, and only on 127.0.0.1."""
     for name, service in compose["services"].items():
         for port in service.get("ports", []):
             host, _, rest = port.partition(":")
             inner = rest.rpartition(":")[2]
-            if name != "web" or host != "127.0.0.1" or inner != service["environment"]["TXSTORE_WEB_PORT"]:
+            wanted = service["environment"]["TXSTORE_WEB_PORT"] if name == "web" else MONITORING.get(name)
+            if host != "127.0.0.1" or inner != wanted:
                 yield f"{name}: publishes {port}"
 
 
@@ -140,7 +146,7 @@ def _variables(compose: Compose) -> Iterator[str]:
     for name, service in our_services(compose).items():
         variables = service["environment"].keys()
         if "nodes" in service["command"]:
-            wrong = variables ^ set(NODE_VARIABLES.values())
+            wrong = variables ^ {*NODE_VARIABLES.values(), METRICS}
         else:
             wrong = {each for each in variables if each.removesuffix("_FILE") not in front_variables()}
         yield from (f"{name}: {each} is missing, or nobody reads it" for each in sorted(wrong))

@@ -29,6 +29,7 @@ from tests.e2e.cluster import ROOT, tied_to_us
 
 SYSTEM, FRESH = ("usr", "bin", "lib", "lib64", "sbin", "etc"), {"proc", "dev", "tmp", "run"}
 SPACES = ("--unshare-pid", "--unshare-uts", "--unshare-ipc", "--new-session", "--die-with-parent")
+ENTRY_POINTS = {"prometheus": ["prometheus"], "alertmanager": ["prometheus-alertmanager"]}  # as Debian names them
 USER = "10001"
 PATIENCE_S = 60.0
 POLL_S = 0.2
@@ -189,7 +190,7 @@ class Containers:
         environment = dict(settings.environment) if ours else {"PATH": "/usr/bin:/bin"}
         environment |= {"HOSTNAME": name} | {key: str(value) for key, value in service.get("environment", {}).items()}
         given = [word for pair in environment.items() for word in ("--setenv", *self._command(name, list(pair)))]
-        command = self._command(name, service.get("command") or settings.command)
+        command = ENTRY_POINTS.get(name, []) + self._command(name, service.get("command") or settings.command)
         user, become = _as_user(ours and self.root.built is not None)
         sandbox = [
             "bwrap", *SPACES, *user, "--proc", "/proc", "--dev", "/dev",
@@ -204,8 +205,9 @@ class Containers:
         for place in service.get("tmpfs", []):
             found += ["--perms", "1777", "--tmpfs", place]
         for volume in service.get("volumes", []):
-            source, target = volume.split(":")
-            found += ["--bind", str(self._volume(source, target)), target]
+            source, target, *options = volume.split(":")
+            folder = composition.FOLDER / source if source.startswith("./") else self._volume(source, target)
+            found += ["--ro-bind" if "ro" in options else "--bind", str(folder), target]
         for secret in service.get("secrets", []):
             file = self.directory / self.compose["secrets"][secret]["file"]
             found += ["--ro-bind", str(file), f"/run/secrets/{secret}"]

@@ -49,13 +49,17 @@ def django_database(directory: Path, compose: composition.Compose, address: str)
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[containers.Containers]:
-    """The whole composition, started in order. At the end all of it ends by its own signal, with 0 and in its time."""
-    directory = tmp_path_factory.mktemp("composition")
+    with composed(tmp_path_factory.mktemp("composition"), composition.read(), *composition.MONITORING) as started:
+        yield started
+
+
+@contextmanager
+def composed(directory: Path, compose: composition.Compose, *left_out: str) -> Iterator[containers.Containers]:
+    """Starts the services in order. At the end, each must stop on its own signal, with 0 and in its time."""
     containers.make_secrets(directory)
-    compose = composition.read()
     built = os.environ.get("TXSTORE_IMAGE")
     root = containers.Image(directory / "image", Path(built) if built else None)
-    started = containers.Containers(directory, compose, root, ["postgres"])
+    started = containers.Containers(directory, compose, root, ["postgres", *left_out])
     codes: dict[str, int] = {}
     with django_database(directory, compose, started.address("postgres")):
         try:

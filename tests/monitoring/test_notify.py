@@ -51,6 +51,8 @@ def test_a_flip_is_one_post_of_json(receiver):
             "after": "fail",
             "cause": "n2 did not answer",
             "advice": ADVICE["node_answers"],
+            "runbook_url": "http://127.0.0.1:8000/docs/monitoring#node_answers",
+            "evidence_url": "http://127.0.0.1:8000/admin/cluster/",
             "type": "application/json",
         }
     ]

@@ -181,6 +181,6 @@ def test_what_is_no_threshold_is_refused_in_words(name, thresholds, words):
 def test_every_check_has_a_name_a_title_and_one_source():
     for name, check in CHECKS.items():
         assert issubclass(check, Check)
-        assert (check.name, check.source in ("status", "canary", "databases", "invariants")) == (name, True)
+        assert (check.name, check.source in ("status", "metrics", "canary", "databases", "invariants")) == (name, True)
         assert check.title
         assert check.__doc__

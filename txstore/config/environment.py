@@ -10,13 +10,16 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import ImproperlyConfigured, ValidationError
+from django.core.validators import validate_email
 from environ import Env
 
 from txstore.config.home import Home
 
 POSTGRES_SCHEMES = ("postgres", "postgresql")
 REDIS_SCHEMES = ("redis", "rediss")
+SMTP_PORTS = {"smtp": 25, "smtp+tls": 587, "smtp+ssl": 465}
+PASSWORD_MIN = 20
 CONNECT_S = 5
 SQLITE_PATIENCE_S = 20
 POOL_SIZE_MAX = 16
@@ -91,12 +94,50 @@ def refuse_addresses(addresses: Sequence[str]) -> None:
 
 
 def notify_url(environment: Mapping[str, str]) -> str:
-    """Returns the URL of the webhook, or "" if there is none."""
-    url = environment.get("TXSTORE_NOTIFY_URL") or ""
+    """Returns the address of the webhook for alerts, or ""."""
+    return _http_url("TXSTORE_NOTIFY_URL", environment.get("TXSTORE_NOTIFY_URL") or "")
+
+
+def alertmanager_url(environment: Mapping[str, str]) -> str:
+    """Returns the address of the Alertmanager that gets our alerts, or ""."""
+    return _http_url("TXSTORE_ALERTMANAGER_URL", environment.get("TXSTORE_ALERTMANAGER_URL") or "").rstrip("/")
+
+
+def alertmanager_password(environment: Mapping[str, str]) -> str:
+    """Returns the password that Alertmanager's webhook must send. With "", no webhook is accepted."""
+    password = environment.get("TXSTORE_ALERTMANAGER_PASSWORD") or ""
+    if 0 < len(password) < PASSWORD_MIN:
+        raise ImproperlyConfigured(f"TXSTORE_ALERTMANAGER_PASSWORD needs at least {PASSWORD_MIN} random characters.")
+    return password
+
+
+def public_url(environment: Mapping[str, str]) -> str:
+    """Returns the address that links in notifications begin with."""
+    local = f"http://127.0.0.1:{environment.get('TXSTORE_WEB_PORT') or 8000}"
+    return _http_url("TXSTORE_PUBLIC_URL", environment.get("TXSTORE_PUBLIC_URL") or "").rstrip("/") or local
+
+
+def mail(environment: Mapping[str, str]) -> dict[str, Any]:
+    """Returns Django's mail settings, and the recipients of alerts as MAIL_TO."""
+    url = environment.get("TXSTORE_MAIL_URL") or "smtp://localhost:25"
+    _refuse_scheme("TXSTORE_MAIL_URL", url, tuple(SMTP_PORTS), "smtp+tls://USER:PASSWORD@HOST:PORT")
+    recipients = (environment.get("TXSTORE_MAIL_TO") or "").replace(",", " ").split()
+    sender = environment.get("TXSTORE_MAIL_FROM") or "txstore@localhost"
+    for name, address in [("TXSTORE_MAIL_FROM", sender), *(("TXSTORE_MAIL_TO", each) for each in recipients)]:
+        try:
+            validate_email(address)
+        except ValidationError as error:
+            raise ImproperlyConfigured(f"{name} contains {address!r}, which is not a mail address.") from error
+    config = Env.email_url_config(url)
+    config["EMAIL_PORT"] = config["EMAIL_PORT"] or SMTP_PORTS[urlsplit(url).scheme]
+    return {**config, "EMAIL_TIMEOUT": CONNECT_S, "DEFAULT_FROM_EMAIL": sender, "MAIL_TO": recipients}
+
+
+def _http_url(name: str, url: str) -> str:
     if url:
-        _refuse_scheme("TXSTORE_NOTIFY_URL", url, ("http", "https"), "https://HOST/PATH")
+        _refuse_scheme(name, url, ("http", "https"), "https://HOST/PATH")
         if "@" in urlsplit(url).netloc:
-            raise ImproperlyConfigured("TXSTORE_NOTIFY_URL cannot have a user: put the secret into its path.")
+            raise ImproperlyConfigured(f"{name} cannot have a user: put the secret into its path.")
     return url
 
 

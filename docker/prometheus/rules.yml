@@ -1,0 +1,381 @@
+# These are the health checks with their default thresholds. `manage.py alert_rules` prints them with yours.
+# `python -m monitoring.export` generates the rest of this file.
+groups:
+- name: txstore
+  interval: 5s
+  rules:
+  - alert: TxstoreInDoubtAge
+    expr: max(txstore_in_doubt_oldest_seconds) >= 10.0
+    labels:
+      check: in_doubt_age
+      subject: cluster
+      severity: warning
+    annotations:
+      summary: The check "Age in doubt" reports warn for the cluster.
+      description: It waits for a coordinator group without a leader, and is resolved when that has one again.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#in_doubt_age'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreInDoubtAge
+    expr: max(txstore_in_doubt_oldest_seconds) >= 60.0
+    labels:
+      check: in_doubt_age
+      subject: cluster
+      severity: critical
+    annotations:
+      summary: The check "Age in doubt" reports fail for the cluster.
+      description: It waits for a coordinator group without a leader, and is resolved when that has one again.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#in_doubt_age'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreNodeAnswers
+    expr: max by (node) (changes(txstore_node_starts_total[1m])) > 0
+    labels:
+      check: node_answers
+      subject: '{{ $labels.node }}'
+      severity: warning
+    annotations:
+      summary: The check "Node answers" reports warn for {{ $labels.node }}.
+      description: Its log says why it ended; one that runs is overloaded, or cut off from the others.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#node_answers'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreNodeAnswers
+    expr: max by (node) (txstore_node_up) == 0 or on () label_replace(max(txstore_cluster_up) == 0, "node", "cluster",
+      "", "")
+    labels:
+      check: node_answers
+      subject: '{{ $labels.node }}'
+      severity: critical
+    annotations:
+      summary: The check "Node answers" reports fail for {{ $labels.node }}.
+      description: Its log says why it ended; one that runs is overloaded, or cut off from the others.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#node_answers'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreGroupLeader
+    expr: max by (group) (txstore_group_has_leader) == 0
+    labels:
+      check: group_leader
+      subject: '{{ $labels.group }}'
+      severity: critical
+    annotations:
+      summary: The check "Group has a leader" reports fail for {{ $labels.group }}.
+      description: 'It takes no writes until a majority of its nodes is connected: see which nodes do not answer.'
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#group_leader'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreReplicaLag
+    expr: max by (node) (txstore_replica_lag_entries) >= 1000 or max by (node) (txstore_replica_lag_entries and
+      on (group) txstore_group_compared_seconds >= 300)
+    labels:
+      check: replica_lag
+      subject: '{{ $labels.node }}'
+      severity: warning
+    annotations:
+      summary: The check "Replica lag" reports warn for {{ $labels.node }}.
+      description: It catches up by itself, unless its disk or processor is full. For one that stopped, see the
+        log.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#replica_lag'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreReplicaLag
+    expr: max by (node) (txstore_replica_lag_entries) >= 10000 or max by (node) (txstore_replica_is_stopped) ==
+      1
+    labels:
+      check: replica_lag
+      subject: '{{ $labels.node }}'
+      severity: critical
+    annotations:
+      summary: The check "Replica lag" reports fail for {{ $labels.node }}.
+      description: It catches up by itself, unless its disk or processor is full. For one that stopped, see the
+        log.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#replica_lag'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreDiskSpace
+    expr: min by (node) (txstore_disk_free_bytes) < 2147483648
+    labels:
+      check: disk_space
+      subject: '{{ $labels.node }}'
+      severity: warning
+    annotations:
+      summary: The check "Disk space" reports warn for {{ $labels.node }}.
+      description: Make room on its disk, but delete nothing of the store by hand.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#disk_space'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreDiskSpace
+    expr: min by (node) (txstore_disk_free_bytes) < 536870912 or max by (node) (txstore_disk_refuses_writes) ==
+      1
+    labels:
+      check: disk_space
+      subject: '{{ $labels.node }}'
+      severity: critical
+    annotations:
+      summary: The check "Disk space" reports fail for {{ $labels.node }}.
+      description: Make room on its disk, but delete nothing of the store by hand.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#disk_space'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreClockDifference
+    expr: max by (node) (abs(txstore_clock_offset_seconds)) >= 0.5
+    labels:
+      check: clock_difference
+      subject: '{{ $labels.node }}'
+      severity: warning
+    annotations:
+      summary: The check "Clock difference" reports warn for {{ $labels.node }}.
+      description: See to the time service of its machine.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#clock_difference'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreClockDifference
+    expr: max by (node) (abs(txstore_clock_offset_seconds)) >= 10.0
+    labels:
+      check: clock_difference
+      subject: '{{ $labels.node }}'
+      severity: critical
+    annotations:
+      summary: The check "Clock difference" reports fail for {{ $labels.node }}.
+      description: See to the time service of its machine.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#clock_difference'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreCanary
+    expr: max by (subject) (txstore_health_check_state{check="canary"}) == 2
+    labels:
+      check: canary
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: The check "Canary" reports warn for {{ $labels.subject }}.
+      description: Clients get the same error. If a snapshot does not add up, stop writing and keep data and logs.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#canary'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/?check_name=canary'
+  - alert: TxstoreCanary
+    expr: max by (subject) (txstore_health_check_state{check="canary"}) == 3
+    labels:
+      check: canary
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: The check "Canary" reports fail for {{ $labels.subject }}.
+      description: Clients get the same error. If a snapshot does not add up, stop writing and keep data and logs.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#canary'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/?check_name=canary'
+  - alert: TxstoreDatabases
+    expr: max by (subject) (txstore_health_check_state{check="databases"}) == 2
+    labels:
+      check: databases
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: The check "Databases" reports warn for {{ $labels.subject }}.
+      description: The words say what to set or to end. For one that cannot be reached, see its own log.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#databases'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
+  - alert: TxstoreDatabases
+    expr: max by (subject) (txstore_health_check_state{check="databases"}) == 3
+    labels:
+      check: databases
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: The check "Databases" reports fail for {{ $labels.subject }}.
+      description: The words say what to set or to end. For one that cannot be reached, see its own log.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#databases'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
+  - alert: TxstoreInvariants
+    expr: max by (subject) (txstore_health_check_state{check="invariants"}) == 2
+    labels:
+      check: invariants
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: The check "Invariants" reports warn for {{ $labels.subject }}.
+      description: The page Invariants shows the transaction that broke it, or why its query fails.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#invariants'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/invariant/'
+  - alert: TxstoreInvariants
+    expr: max by (subject) (txstore_health_check_state{check="invariants"}) == 3
+    labels:
+      check: invariants
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: The check "Invariants" reports fail for {{ $labels.subject }}.
+      description: The page Invariants shows the transaction that broke it, or why its query fails.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#invariants'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/invariant/'
+  - alert: TxstoreLeaderChanges
+    expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
+    labels:
+      check: leader_changes
+      subject: cluster
+      severity: warning
+    annotations:
+      summary: The check "Leader changes" reports warn for the cluster.
+      description: Look for a node that is overloaded or restarts, and for an unreliable network.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#leader_changes'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 10s
+    keep_firing_for: 10s
+  - alert: TxstoreLockBlocking
+    expr: max(txstore_lock_blocking_seconds) >= 3
+    labels:
+      check: lock_blocking
+      subject: cluster
+      severity: warning
+    annotations:
+      summary: The check "Blocking transaction" reports warn for the cluster.
+      description: Find the transaction that the others wait for, and end it or let its owner finish it.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#lock_blocking'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/transactions/?filter=slow'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreAborts
+    expr: (((sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m])) / (sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m]))
+      + sum(irate(txstore_transactions_total{kind!="read", outcome="committed"}[1m])))) >= 0.5) and (sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m]))
+      >= 2)) or ((((sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m])) / (sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m]))
+      + sum(irate(txstore_transactions_total{kind!="read", outcome="committed"}[1m])))) >= 0.05) >= ((sum(rate(txstore_aborts_total{cause!="rolled_back"}[600s]))
+      / (sum(rate(txstore_aborts_total{cause!="rolled_back"}[600s])) + sum(rate(txstore_transactions_total{kind!="read",
+      outcome="committed"}[600s])))) * 1.5)) and (sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m])) >=
+      15))
+    labels:
+      check: aborts
+      subject: cluster
+      severity: warning
+    annotations:
+      summary: The check "Aborts and retries" reports warn for the cluster.
+      description: The aborted transactions show which rows they competed for, or which statement failed.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#aborts'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/transactions/?filter=aborted'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreCommitLatency
+    expr: (histogram_quantile(0.99, sum by (le) (irate(txstore_transaction_duration_seconds_bucket{kind="write"}[1m])))
+      >= 1.0) and (sum(irate(txstore_transactions_total{kind="write", outcome="committed"}[1m])) >= 2)
+    labels:
+      check: commit_latency
+      subject: cluster
+      severity: warning
+    annotations:
+      summary: The check "Commit latency" reports warn for the cluster.
+      description: The timelines of the slow transactions show whether they waited for locks, disks or processors.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#commit_latency'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/transactions/?filter=slow'
+    for: 10s
+    keep_firing_for: 10s
+  - alert: TxstoreFsyncLatency
+    expr: (histogram_quantile(0.99, sum by (node, le) (irate(txstore_journal_sync_duration_seconds_bucket[1m])))
+      >= 0.25) or (max by (node) (txstore_journal_sync_running_seconds) >= 0.25)
+    labels:
+      check: fsync_latency
+      subject: '{{ $labels.node }}'
+      severity: warning
+    annotations:
+      summary: The check "Disk latency" reports warn for {{ $labels.node }}.
+      description: Look for other programs that use the disk, for a throttled volume, and for errors in the kernel's
+        log.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#fsync_latency'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/history/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreJournalSize
+    expr: max by (node) (txstore_journal_bytes) >= 268435456
+    labels:
+      check: journal_size
+      subject: '{{ $labels.node }}'
+      severity: warning
+    annotations:
+      summary: The check "Journal size" reports warn for {{ $labels.node }}.
+      description: Look for a replica on this node that has stopped or cannot write its store. Delete no segment
+        by hand.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#journal_size'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 110s
+    keep_firing_for: 110s
+  - alert: TxstoreReadsRefused
+    expr: ((sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) / sum(irate(txstore_transactions_total{kind="read"}[1m])))
+      >= 0.05) and (sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) >= 0.5)
+    labels:
+      check: reads_refused
+      subject: cluster
+      severity: warning
+    annotations:
+      summary: The check "Refused reads" reports warn for the cluster.
+      description: Look for a group without a leader, and for long reads that keep the helper processes busy.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#reads_refused'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreSelfCheck
+    expr: max by (subject) (txstore_health_check_state{check="self_check"}) == 2
+    labels:
+      check: self_check
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: The check "Self-check" reports warn for {{ $labels.subject }}.
+      description: For an anomaly, stop writing what must be right, keep data and logs, and report the proof.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#self_check'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/selfcheck/'
+  - alert: TxstoreSelfCheck
+    expr: max by (subject) (txstore_health_check_state{check="self_check"}) == 3
+    labels:
+      check: self_check
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: The check "Self-check" reports fail for {{ $labels.subject }}.
+      description: For an anomaly, stop writing what must be right, keep data and logs, and report the proof.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#self_check'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/selfcheck/'
+  - alert: TxstoreWatch
+    expr: max by (subject) (txstore_health_check_state{check="watch"}) == 2
+    labels:
+      check: watch
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: The check "Watch" reports warn for {{ $labels.subject }}.
+      description: See the logs of worker and beat, and whether the broker answers. Until then nobody checks the
+        store.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'
+  - alert: TxstoreWatch
+    expr: max by (subject) (txstore_health_check_state{check="watch"}) == 3
+    labels:
+      check: watch
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: The check "Watch" reports fail for {{ $labels.subject }}.
+      description: See the logs of worker and beat, and whether the broker answers. Until then nobody checks the
+        store.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'
+  - alert: TxstoreWebServerDown
+    expr: absent(txstore_health_state)
+    for: 1m
+    labels:
+      check: watch
+      subject: web
+      severity: critical
+    annotations:
+      summary: No web server of txstore reports the health of the cluster.
+      description: See whether the web server runs and reaches Django's database. Most other rules need it.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'

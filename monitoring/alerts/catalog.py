@@ -1,0 +1,57 @@
+"""Says for the alerts of each check what they are called, where their evidence is, and which other alerts they explain.
+
+The built-in receivers and the files for Prometheus and Alertmanager both follow these tables.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from monitoring.checks.verdicts import FAIL, WARN
+
+SEVERITIES = {WARN: "warning", FAIL: "critical"}
+EVIDENCE = {
+    "in_doubt_age": "/admin/in-doubt/",
+    "databases": "/admin/in-doubt/",
+    "lock_blocking": "/admin/transactions/?filter=slow",
+    "aborts": "/admin/transactions/?filter=aborted",
+    "commit_latency": "/admin/transactions/?filter=slow",
+    "fsync_latency": "/admin/history/",
+    "canary": "/admin/monitoring/checkresult/?check_name=canary",
+    "invariants": "/admin/monitoring/invariant/",
+    "self_check": "/admin/monitoring/selfcheck/",
+    "watch": "/admin/monitoring/checkresult/",
+}
+
+
+class Inhibition(NamedTuple):
+    """While `cause` has an alert, nobody is notified of the `symptoms`. With `same_subject`, the node must match."""
+
+    cause: str
+    symptoms: tuple[str, ...]
+    same_subject: bool = False
+
+
+_SLOW = ("commit_latency", "aborts", "reads_refused")
+INHIBITIONS = (
+    Inhibition("node_answers", ("replica_lag", "fsync_latency", "clock_difference"), same_subject=True),
+    Inhibition("node_answers", ("leader_changes", *_SLOW)),
+    Inhibition("group_leader", ("canary", "leader_changes", "lock_blocking", *_SLOW)),
+    Inhibition("in_doubt_age", ("lock_blocking", *_SLOW)),
+    Inhibition("lock_blocking", ("commit_latency", "aborts")),
+    Inhibition("fsync_latency", ("replica_lag", "journal_size"), same_subject=True),
+    Inhibition("fsync_latency", ("commit_latency", "aborts")),
+)
+
+
+def alert_name(check: str) -> str:
+    """Returns the name in Prometheus' style: `in_doubt_age` becomes `TxstoreInDoubtAge`."""
+    return "Txstore" + check.title().replace("_", "")
+
+
+def links(check: str, base_url: str = "") -> dict[str, str]:
+    """Returns the addresses of a check's documentation and of its evidence."""
+    return {
+        "runbook_url": f"{base_url}/docs/monitoring#{check}",
+        "evidence_url": base_url + EVIDENCE.get(check, "/admin/cluster/"),
+    }

@@ -1,0 +1,76 @@
+"""Delivers what is due to each receiver. The worker does this, and the web servers do it while the worker is missing.
+
+*Invariants*: one process at a time sends to a receiver, and holds a lease on the receiver's row. A delivery is marked
+after it has succeeded, so a crash may repeat it but cannot lose it. A receiver that fails does not stop the others.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from django.conf import settings
+
+from monitoring.alerts import alertmanager, lifecycle, mail, notify
+from monitoring.alerts.models import Receiver
+from monitoring.alerts.muting import Muting
+from monitoring.checks import health
+from monitoring.checks.rules import WATCH
+
+LEASE = timedelta(minutes=1)
+RETRY_S, RETRY_MAX_S = 5, 60
+
+logger = logging.getLogger(__name__)
+
+
+class Channel(NamedTuple):
+    """The channel is used if Django's `setting` is not empty. `pause` lies between two deliveries."""
+
+    setting: str
+    due: Callable[[Muting, datetime], Sequence[Any]]
+    send: Callable[[Sequence[Any], datetime], None]
+    pause: timedelta = timedelta()
+
+
+CHANNELS = {
+    "Alertmanager": Channel("ALERTMANAGER_URL", alertmanager.due, alertmanager.send),
+    "mail": Channel("MAIL_TO", mail.due, mail.send, mail.PAUSE),
+    "webhook": Channel("NOTIFY_URL", notify.released, notify.send),
+}
+
+
+def configured() -> dict[str, Channel]:
+    """Returns the channels that this process has an address for."""
+    return {name: channel for name, channel in CHANNELS.items() if getattr(settings, channel.setting)}
+
+
+def run(now: datetime) -> None:
+    """Resolves the alerts that nothing confirms any more, and sends what is due."""
+    lifecycle.resolve_disabled({*health.schedules(), WATCH}, now)
+    alertmanager.resolve_unconfirmed(now)
+    for name, channel in configured().items():
+        receiver, _ = Receiver.objects.get_or_create(name=name, defaults={"due_at": now})
+        due = channel.due(Muting(now), now)
+        if due and _take_lease(receiver, now):
+            _deliver(receiver, channel, due, now)
+
+
+def _take_lease(receiver: Receiver, now: datetime) -> bool:
+    """Fails if another process has delivered since the row was read. A time far ahead means that a clock was set."""
+    if now < receiver.due_at <= now + 2 * LEASE:
+        return False
+    return bool(Receiver.objects.filter(name=receiver.name, due_at=receiver.due_at).update(due_at=now + LEASE))
+
+
+def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Any], now: datetime) -> None:
+    try:
+        channel.send(due, now)
+    except notify.NotTold as error:
+        logger.warning("alerts were not delivered, and will be sent again: %s", error)
+        receiver.failures, receiver.error = receiver.failures + 1, str(error)
+        receiver.due_at = now + timedelta(seconds=min(RETRY_MAX_S, RETRY_S * receiver.failures))
+    else:
+        receiver.failures, receiver.error, receiver.due_at = 0, "", now + channel.pause
+    receiver.save()

@@ -1,0 +1,71 @@
+"""Groups all alerts that have changed into one mail.
+
+A firing alert is repeated after REMINDER unless somebody has acknowledged it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+
+from django.conf import settings
+from django.core.mail import send_mail
+
+from monitoring.alerts.catalog import links
+from monitoring.alerts.models import FIRING, RESOLVED, Alert
+from monitoring.alerts.muting import Muting
+from monitoring.alerts.notify import NotTold
+from monitoring.checks.verdicts import FAIL
+
+GROUP_WAIT = timedelta(seconds=10)  # so that the alerts of one fault share a mail
+PAUSE = timedelta(minutes=1)
+REMINDER = timedelta(hours=4)
+TOO_OLD = timedelta(days=1)
+MOST_LISTED = 50
+
+
+def due(muting: Muting, now: datetime) -> list[Alert]:
+    """Returns the alerts for the next mail, the worst first, or [] if it is not time for one."""
+    alerts = Alert.objects.own()
+    found = [each for each in alerts.filter(state=FIRING) if _is_news(each, now) and not muting.of(each)]
+    for alert in alerts.filter(state=RESOLVED, changed_at__gt=now - TOO_OLD).exclude(mailed=RESOLVED):
+        if alert.mailed or not muting.of(alert):
+            found.append(alert)
+        else:  # Nobody has heard of its beginning.
+            alerts.filter(pk=alert.pk).update(mailed=RESOLVED)
+    if all(abs(now - each.changed_at) < GROUP_WAIT for each in found):
+        return []
+    return sorted(found, key=lambda each: (each.state == RESOLVED, each.severity != FAIL, each.pk))
+
+
+def _is_news(alert: Alert, now: datetime) -> bool:
+    if alert.mailed != alert.severity:
+        return True
+    if alert.acknowledged_until and alert.acknowledged_until > alert.mailed_at:
+        return now >= alert.acknowledged_until
+    return abs(now - alert.mailed_at) >= REMINDER
+
+
+def send(alerts: Sequence[Alert], now: datetime) -> None:
+    """Sends one mail about the alerts. Raises NotTold if the mail server does not accept it."""
+    more = f" (and {len(alerts) - 1} more)" if len(alerts) > 1 else ""
+    subject = " ".join(f"[txstore] {alerts[0].status.upper()} {alerts[0]}{more}".split())
+    body = "\n\n".join([*map(_paragraph, alerts[:MOST_LISTED]), f"All alerts: {settings.PUBLIC_URL}/admin/alerts/\n"])
+    try:
+        send_mail(subject, body, None, settings.MAIL_TO)
+    except OSError as error:  # The errors of smtplib are among them.
+        raise NotTold(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail: {error}") from error
+    for status in {each.status for each in alerts}:
+        Alert.objects.filter(pk__in=[each.pk for each in alerts if each.status == status]).update(
+            mailed=status, mailed_at=now
+        )
+
+
+def _paragraph(alert: Alert) -> str:
+    lines = [f"{alert.status.upper()} {alert}", f"Since {alert.since:%Y-%m-%d %H:%M:%S} UTC: {alert.words}"]
+    if alert.state == RESOLVED:
+        lines.append(f"Resolved at {alert.resolved_at:%H:%M:%S} UTC: {alert.resolution}")
+    else:
+        urls = links(alert.check_name, settings.PUBLIC_URL)
+        lines += [alert.advice, f"Evidence: {urls['evidence_url']}", f"Documentation: {urls['runbook_url']}"]
+    return "\n  ".join([*lines, f"Alert: {settings.PUBLIC_URL}/admin/alerts/{alert.pk}/"])

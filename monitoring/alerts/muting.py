@@ -1,0 +1,37 @@
+"""Decides whether people are notified of an alert. A muted alert still counts in the verdict on health."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from monitoring.alerts.catalog import INHIBITIONS
+from monitoring.alerts.models import Alert, Silence
+
+AFTERMATH = timedelta(seconds=20)
+
+
+class Muting:
+    """Reads the silences and the possible causes once.
+
+    A symptom may be confirmed before its cause, and may end after it. So a cause inhibits while it is pending, and for
+    AFTERMATH after it was resolved."""
+
+    def __init__(self, now: datetime) -> None:
+        alerts = Alert.objects.own()
+        self.silences = list(Silence.objects.filter(until__gt=now))
+        self._causes = list(alerts.open() | alerts.filter(changed_at__range=(now - AFTERMATH, now)))
+
+    def reason(self, check: str, subject: str) -> str:
+        """Returns why nobody is notified of this subject, or "" if people are notified."""
+        for silence in self.silences:
+            if silence.check_name in ("", check) and silence.subject in ("", subject):
+                return f"silenced by {silence.by} until {silence.until:%Y-%m-%d %H:%M} UTC: {silence.reason}"
+        for rule in INHIBITIONS:
+            for cause in self._causes if check in rule.symptoms else ():
+                if cause.check_name == rule.cause and (cause.subject == subject or not rule.same_subject):
+                    return f'inhibited by the alert "{cause}"'
+        return ""
+
+    def of(self, alert: Alert) -> str:
+        """Returns the same for an alert. Alertmanager mutes its own alerts itself."""
+        return "" if alert.fingerprint else self.reason(alert.check_name, alert.subject)

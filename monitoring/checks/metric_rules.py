@@ -1,0 +1,229 @@
+"""Defines the checks that judge metrics. Each has one condition, which Celery evaluates and Prometheus gets as PromQL.
+
+Most conditions look only at the time since the previous scrape. Their samples are then independent of each other, so
+one outlier cannot use up a check's patience.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from monitoring.checks.base import CLUSTER, MIB, Check, Known, Sight, parted, unjudged, unseen
+from monitoring.checks.verdicts import OK, UNKNOWN, WARN, Sample
+from monitoring.metrics.expressions import LATEST, Expression, Windows, gauge, increase, quantile, rate
+
+RECOVERY = 0.8  # A subject that is `warn` stays so until its value is below this share of the threshold.
+SCRAPE_AGE_MAX_S = 60
+ELECTIONS_S, USUAL_ABORTS_S = 300, 600
+FINISHED, ABORTS = "txstore_transactions_total", "txstore_aborts_total"
+
+
+@dataclass(frozen=True)
+class Readings:
+    """The status of the cluster and its metrics, both collected just now."""
+
+    sight: Sight
+    windows: Windows
+
+
+@dataclass(frozen=True, kw_only=True)
+class MetricCheck(Check):
+    """A subject is `warn` while the condition has a value for it. `healthy` describes the opposite."""
+
+    source = "metrics"
+    healthy = ""
+
+    def condition(self, scale: float) -> Expression:
+        """Returns the condition, with its threshold multiplied by `scale`."""
+        raise NotImplementedError
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        """Returns what is wrong with a subject, and the cause as far as the metrics show it."""
+        raise NotImplementedError
+
+    def promql(self) -> dict[str, str]:
+        return {WARN: self.condition(1).promql[1:-1]}
+
+    def judge(self, facts: Readings, known: Known) -> list[Sample]:
+        status, windows = facts.sight.status, facts.windows
+        measured = gauge("txstore_node_ready", "node").evaluate(windows)
+        if status is None or not measured:
+            return unjudged(known, UNKNOWN, facts.sight.why or "no node has sent its metrics")
+        if windows(LATEST).seconds > SCRAPE_AGE_MAX_S:
+            return unjudged(known, UNKNOWN, 'the periodic task "Collect metrics" has not run for a minute')
+        if not self.label:
+            return [self._sample(CLUSTER, windows, known)]
+        nodes = status["nodes"]
+        found = [
+            self._sample(each["name"], windows, known) if each["name"] in measured else unseen(each) for each in nodes
+        ]
+        return [*found, *parted(status, known)]
+
+    def _sample(self, subject: str, windows: Windows, known: Known) -> Sample:
+        scale = RECOVERY if subject in known and known[subject].state == WARN else 1
+        value = self.condition(scale).evaluate(windows).get(subject if self.label else "")
+        if value is None:
+            return Sample(subject, OK, self.healthy)
+        return Sample(subject, WARN, self.describe(subject, value, windows), value)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LeaderChanges(MetricCheck):
+    """No group elects a new leader again and again."""
+
+    name = "leader_changes"
+    title = "Leader changes"
+    advice = "Look for a node that is overloaded or restarts, and for an unreliable network."
+    healthy = "leaders are stable"
+    every_s = 10
+    elections = increase("txstore_replica_elections_won_total", ELECTIONS_S, "group")
+
+    warn_elections: float = 5
+
+    def condition(self, scale: float) -> Expression:
+        return self.elections.maximum() >= self.warn_elections * scale
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        return f"{_largest(self.elections, windows)} had {value:.0f} elections in {ELECTIONS_S // 60} minutes"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LockBlocking(MetricCheck):
+    """No transaction makes others wait for long."""
+
+    name = "lock_blocking"
+    title = "Blocking transaction"
+    advice = "Find the transaction that the others wait for, and end it or let its owner finish it."
+    healthy = "no transaction blocks others for long"
+
+    warn_s: float = 3
+
+    def condition(self, scale: float) -> Expression:
+        return gauge("txstore_lock_blocking_seconds") >= self.warn_s * scale
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        table = _largest(gauge("txstore_lock_blocking_seconds", "table"), windows) or "the catalog"
+        return f"a transaction holds a lock on {table} that has blocked others for {value:.0f} s"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Aborts(MetricCheck):
+    """The share of attempts that abort is not high, and has not jumped. Each retry follows an aborted attempt."""
+
+    name = "aborts"
+    title = "Aborts and retries"
+    advice = "The aborted transactions show which rows they competed for, or which statement failed."
+    healthy = "the abort rate is normal"
+
+    warn_share: float = 0.5
+    min_per_s: float = 2
+    jump_factor: float = 1.5
+    jump_share: float = 0.05
+    jump_per_s: float = 15
+
+    def condition(self, scale: float) -> Expression:
+        share, usual, aborts = _abort_share(LATEST), _abort_share(USUAL_ABORTS_S), rate(ABORTS, cause="!rolled_back")
+        is_high = (share >= self.warn_share * scale) & (aborts >= self.min_per_s * scale)
+        has_jumped = (share >= self.jump_share * scale) >= usual * (self.jump_factor * scale)
+        return is_high | (has_jumped & (aborts >= self.jump_per_s * scale))
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        usual = _abort_share(USUAL_ABORTS_S).evaluate(windows).get("", value)
+        cause = _largest(rate(ABORTS, by="cause", cause="!rolled_back"), windows)
+        return f"{value:.0%} of the attempts abort (recent average: {usual:.0%}); the main cause is {cause}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class CommitLatency(MetricCheck):
+    """One-shot writes commit quickly. Interactive transactions do not count, because they wait for their clients."""
+
+    name = "commit_latency"
+    title = "Commit latency"
+    advice = "The timelines of the slow transactions show whether they waited for locks, disks or processors."
+    healthy = "commit latency is normal"
+
+    patience: int = 3
+    warn_ms: float = 1_000
+    min_per_s: float = 2
+
+    def condition(self, scale: float) -> Expression:
+        is_slow = quantile(0.99, "txstore_transaction_duration_seconds", kind="write") >= self.warn_ms * scale / 1_000
+        return is_slow & (rate(FINISHED, kind="write", outcome="committed") >= self.min_per_s * scale)
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        return f"the 99th percentile of commit latency is {value * 1_000:,.0f} ms"
+
+
+@dataclass(frozen=True, kw_only=True)
+class FsyncLatency(MetricCheck):
+    """Each node's disk syncs the journal quickly. A sync that does not return counts too."""
+
+    name = "fsync_latency"
+    title = "Disk latency"
+    advice = "Look for other programs that use the disk, for a throttled volume, and for errors in the kernel's log."
+    healthy = "the disk syncs in time"
+    label = "node"
+
+    warn_ms: float = 250
+
+    def condition(self, scale: float) -> Expression:
+        limit_s = self.warn_ms * scale / 1_000
+        is_slow = quantile(0.99, "txstore_journal_sync_duration_seconds", "node") >= limit_s
+        return is_slow | (gauge("txstore_journal_sync_running_seconds", "node") >= limit_s)
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        return f"the disk of {subject} is slow: a sync takes up to {value * 1_000:,.0f} ms"
+
+
+@dataclass(frozen=True, kw_only=True)
+class JournalSize(MetricCheck):
+    """Each node's journal shrinks again after a burst."""
+
+    name = "journal_size"
+    title = "Journal size"
+    advice = "Look for a replica on this node that has stopped or cannot write its store. Delete no segment by hand."
+    healthy = "the journal is small"
+    label = "node"
+    every_s = 10
+
+    patience: int = 12
+    warn_mib: float = 256
+
+    def condition(self, scale: float) -> Expression:
+        return gauge("txstore_journal_bytes", "node") >= self.warn_mib * scale * MIB
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        return f"the journal of {subject} does not shrink: it has {value / MIB:,.0f} MiB"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReadsRefused(MetricCheck):
+    """The nodes answer snapshot reads. A user who exceeds a personal limit does not count."""
+
+    name = "reads_refused"
+    title = "Refused reads"
+    advice = "Look for a group without a leader, and for long reads that keep the helper processes busy."
+    healthy = "reads are answered"
+
+    warn_share: float = 0.05
+    min_per_s: float = 0.5
+
+    def condition(self, scale: float) -> Expression:
+        refused = rate(FINISHED, kind="read", outcome="unavailable")
+        return (refused / rate(FINISHED, kind="read") >= self.warn_share * scale) & (refused >= self.min_per_s * scale)
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        return f"{value:.0%} of the reads are refused as unavailable"
+
+
+def _abort_share(seconds: int) -> Expression:
+    aborts = rate(ABORTS, seconds, cause="!rolled_back")
+    return aborts / (aborts + rate(FINISHED, seconds, kind="!read", outcome="committed"))
+
+
+def _largest(expression: Expression, windows: Windows) -> str:
+    values = expression.evaluate(windows)
+    return max(values, key=values.__getitem__, default="")
+
+
+METRIC_CHECKS = (LeaderChanges, LockBlocking, Aborts, CommitLatency, FsyncLatency, JournalSize, ReadsRefused)

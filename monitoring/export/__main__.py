@@ -1,0 +1,40 @@
+"""`python -m monitoring.export` rewrites the generated files of the repository."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from monitoring.checks.rules import CHECKS
+from monitoring.export import grafana, prometheus
+from nodes.metrics.definitions import SECTIONS
+
+ROOT = Path(__file__).resolve().parents[2]
+MARK = "`python -m monitoring.export` generates the rest of this file.\n"
+
+
+def files() -> dict[Path, str]:
+    """Returns the text that each generated file should have. What stands above MARK is written by hand."""
+    tails = {
+        ROOT / "docs/metrics.md": _reference(),
+        ROOT / "docker/prometheus/rules.yml": prometheus.rules(check() for check in CHECKS.values()),
+        ROOT / "docker/alertmanager/alertmanager.yml": prometheus.inhibit_rules(),
+    }
+    found = {path: path.read_text().partition(MARK)[0] + MARK + tail for path, tail in tails.items()}
+    for title in grafana.DASHBOARDS:
+        found[ROOT / f"docker/grafana/dashboards/{grafana.slug(title)}.json"] = grafana.dashboard(title)
+    return found
+
+
+def _reference() -> str:
+    lines = []
+    for title, metrics in SECTIONS.items():
+        lines += ["", f"## {title}", "", "| metric | type | labels | meaning and use |", "|---|---|---|---|"]
+        for each in metrics:
+            kind = f"{each.kind}, **essential**" if each.is_essential else each.kind
+            lines.append(f"| `{each.name}` | {kind} | {', '.join(each.labels)} | {each.help} |")
+    return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    for path, text in files().items():
+        path.write_text(text)

@@ -1,0 +1,74 @@
+"""Writes the checks as alerting rules of Prometheus, and their inhibitions as a configuration of Alertmanager."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import yaml
+
+from monitoring.alerts.catalog import INHIBITIONS, SEVERITIES, alert_name, links
+from monitoring.checks.base import CLUSTER, Check
+from monitoring.checks.rules import ADVICE, SELF_CHECK, TITLES, WATCH
+from monitoring.checks.verdicts import FAIL, SEVERITY
+
+BASE_URL = "{{ $externalLabels.txstore_url }}"
+WEB_SERVER_DOWN = {
+    "alert": "TxstoreWebServerDown",
+    "expr": "absent(txstore_health_state)",
+    "for": "1m",
+    "labels": {"check": WATCH, "subject": "web", "severity": SEVERITIES[FAIL]},
+    "annotations": {
+        "summary": "No web server of txstore reports the health of the cluster.",
+        "description": "See whether the web server runs and reaches Django's database. Most other rules need it.",
+        **links(WATCH, BASE_URL),
+    },
+}
+
+
+def rules(checks: Iterable[Check]) -> str:
+    """Returns a rule file with the thresholds of these checks. The age of transactions in doubt comes first."""
+    ordered = sorted(checks, key=lambda check: check.name != "in_doubt_age")
+    found = [rule for check in ordered for rule in (_evaluated(check) if check.promql() else _reported(check.name))]
+    found += [*_reported(SELF_CHECK), *_reported(WATCH), WEB_SERVER_DOWN]
+    return _yaml({"groups": [{"name": "txstore", "interval": "5s", "rules": found}]})
+
+
+def _evaluated(check: Check) -> Iterator[dict[str, Any]]:
+    patience = f"{(check.patience - 1) * check.every_s}s"
+    for state, promql in check.promql().items():
+        yield _rule(check.name, state, promql, check.label) | {"for": patience, "keep_firing_for": patience}
+
+
+def _reported(check: str) -> Iterator[dict[str, Any]]:
+    """Yields rules that pass on our own verdict, for a check that Prometheus cannot repeat."""
+    for state in SEVERITIES:
+        promql = f'max by (subject) (txstore_health_check_state{{check="{check}"}}) == {SEVERITY[state]}'
+        yield _rule(check, state, promql, "subject")
+
+
+def _rule(check: str, state: str, promql: str, label: str) -> dict[str, Any]:
+    subject = f"{{{{ $labels.{label} }}}}" if label else CLUSTER
+    summary = f'The check "{TITLES[check]}" reports {state} for {subject if label else "the cluster"}.'
+    return {
+        "alert": alert_name(check),
+        "expr": promql,
+        "labels": {"check": check, "subject": subject, "severity": SEVERITIES[state]},
+        "annotations": {"summary": summary, "description": ADVICE[check], **links(check, BASE_URL)},
+    }
+
+
+def inhibit_rules() -> str:
+    """Returns the section `inhibit_rules` of Alertmanager's configuration."""
+    found = [("severity = critical", "severity = warning", ["alertname", "subject"])]
+    for cause, symptoms, same_subject in INHIBITIONS:
+        found.append((f"check = {cause}", f'check =~ "{"|".join(symptoms)}"', ["subject"] if same_subject else []))
+    listed = [
+        {"source_matchers": [source], "target_matchers": [target], "equal": ["txstore_url", *equal]}
+        for source, target, equal in found
+    ]
+    return _yaml({"inhibit_rules": listed})
+
+
+def _yaml(content: dict[str, Any]) -> str:
+    return yaml.safe_dump(content, sort_keys=False, width=110)

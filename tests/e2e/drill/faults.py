@@ -1,0 +1,104 @@
+"""Causes the six faults. Each lasts for its `with` block, and yields a pattern that names its cause."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, NamedTuple
+
+from tests.e2e import small_disk
+from tests.e2e.cluster import tied_to_us
+from tests.e2e.drill.site import ADD, Site
+
+SYNC_DELAY_US, HELD_S, TRIES = 300_000, 60, 100
+
+
+@contextmanager
+def killed_coordinator(site: Site) -> Iterator[str]:
+    """Freezes the leader of c1 until another node holds a prepared transaction without its decision, then kills it."""
+    cluster, leader = site.cluster, site.cluster.leader_of("c1")
+    for _ in range(TRIES):
+        cluster.pause(leader)
+        time.sleep(0.1)
+        if any(cluster.statistics(node)["in_doubt"]["count"] for node in cluster.numbers if node != leader):
+            break
+        cluster.resume(leader)
+        time.sleep(0.05)
+    else:
+        raise AssertionError("no transaction was caught between prepare and decision")
+    cluster.kill(leader)
+    yield f"n{leader} .* did not answer"
+    cluster.start(leader)
+
+
+@contextmanager
+def hung_node(site: Site) -> Iterator[str]:
+    site.cluster.pause(2)
+    yield "n2 .* did not answer"
+    site.cluster.resume(2)
+
+
+@contextmanager
+def slow_disk(site: Site) -> Iterator[str]:
+    calls, pid = "fsync,fdatasync", site.cluster.processes[2].pid
+    options = f"-qq -f -o /dev/null -e trace={calls} -e inject={calls}:delay_enter={SYNC_DELAY_US} -p {pid}"
+    with subprocess.Popen([*tied_to_us(), "strace", *options.split()]) as tracer:
+        try:
+            yield "the disk of n2 is slow"
+        finally:
+            tracer.terminate()
+
+
+@contextmanager
+def full_disk(site: Site) -> Iterator[str]:
+    with small_disk.filled(site.disk):
+        yield "n3 refuses writes: .*(disk|space)"
+
+
+@contextmanager
+def held_lock(site: Site) -> Iterator[str]:
+    """Locks 20 accounts, so that the load runs into one of them at once."""
+    is_held = threading.Event()
+
+    def hold(txn: Any) -> None:
+        for account in range(20):
+            txn.execute(ADD, [0, account])
+        is_held.set()
+        for _ in range(HELD_S // 5):
+            time.sleep(5)
+            txn.execute(ADD, [0, 0])  # An idle transaction would be rolled back.
+
+    with site.cluster.client() as client, ThreadPoolExecutor(1) as thread:
+        holder = thread.submit(client.run, hold, timeout=HELD_S)
+        assert is_held.wait(30), holder.result()
+        yield "holds a lock on accounts"
+        holder.result()
+
+
+@contextmanager
+def doubled_aborts(site: Site) -> Iterator[str]:
+    site.overdrafts *= 2
+    yield "the main cause is constraint"
+    site.overdrafts /= 2
+
+
+class Fault(NamedTuple):
+    """A baseline counts as reporting the fault only if its series begins with one of `series`."""
+
+    title: str
+    cause: Callable[[Site], AbstractContextManager[str]]
+    series: tuple[str, ...]
+
+
+FAULTS = {
+    "aborts": Fault("abort rate doubled", doubled_aborts, ("aborts",)),
+    "coordinator": Fault("coordinator's leader killed", killed_coordinator, ("in_doubt",)),
+    "hung": Fault("node hangs", hung_node, ("p99", "lag")),
+    "slow_disk": Fault("disk slow", slow_disk, ("fsync:n2",)),
+    "full_disk": Fault("disk full", full_disk, ("disk:n3",)),
+    "lock": Fault("lock held for a minute", held_lock, ("blocking", "lock_wait")),
+}

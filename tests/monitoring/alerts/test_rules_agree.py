@@ -1,0 +1,194 @@
+"""Celery and Prometheus raise the same alerts: each scene goes through our checks and through `promtool test rules`."""
+
+from __future__ import annotations
+
+import subprocess
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+import yaml
+
+from monitoring.checks.base import MIB, Sight
+from monitoring.checks.metric_rules import LockBlocking, Readings
+from monitoring.checks.rules import CHECKS
+from monitoring.checks.verdicts import SEVERITY, Standing, is_bad
+from monitoring.metrics.scrape import of_status
+from monitoring.metrics.window import Window
+from nodes.metrics.definitions import METRICS
+from nodes.metrics.samples import BUCKETS, Sample, sample, with_label
+from tests.monitoring.cluster import group, node, status
+from tests.tidy import ROOT
+
+STEP_S, STEPS, FAULTY_STEPS = 5, 80, 25
+
+
+@dataclass(frozen=True)
+class Scene:
+    """Describes n2 and the group s1. The events of counters are per second."""
+
+    up: bool = True
+    leader: int | None = 1
+    lag: int = 0
+    stopped: str = ""
+    compared_s: int = 10
+    doubt_s: float = 0
+    free_mib: int = 50_000
+    refusal: str = ""
+    ahead_ms: int = 0
+    elections: float = 0
+    blocking_s: float = 0
+    commits: float = 300
+    aborts: float = 20
+    rollbacks: float = 0
+    commit_s: float = 0.01
+    sync_s: float = 0.001
+    sync_running_s: float = 0
+    journal_mib: int = 20
+    refused: float = 0
+
+    def sight(self) -> Sight:
+        facts = {"free_bytes": self.free_mib * MIB, "refusal": self.refusal, "clock_ahead_ms": self.ahead_ms}
+        nodes = [node(1), node(2, **facts) if self.up else node(2, up=False), node(3)]
+        s1 = group("s1", self.leader, [2], {2: self.lag}, {2: self.stopped}) | {
+            "compared_ago_ms": self.compared_s * 1_000
+        }
+        return Sight(status(nodes, [s1], {"count": 1, "oldest_ms": int(self.doubt_s * 1_000)}))
+
+    def gauges(self) -> list[Sample]:
+        return [
+            sample("txstore_node_ready", 1),
+            sample("txstore_health_state", 0),
+            sample("txstore_replica_is_stopped", bool(self.stopped), group="s1"),
+            sample("txstore_in_doubt_oldest_seconds", self.doubt_s),
+            sample("txstore_disk_free_bytes", self.free_mib * MIB),
+            sample("txstore_disk_refuses_writes", bool(self.refusal)),
+            sample("txstore_lock_blocking_seconds", self.blocking_s, table="accounts"),
+            sample("txstore_journal_sync_running_seconds", self.sync_running_s),
+            sample("txstore_journal_bytes", self.journal_mib * MIB),
+        ]
+
+    def rates(self) -> list[Sample]:
+        found = [
+            sample("txstore_replica_elections_won_total", self.elections, group="s1"),
+            sample("txstore_aborts_total", self.aborts, cause="wounded"),
+            sample("txstore_aborts_total", self.rollbacks, cause="rolled_back"),
+            sample("txstore_transactions_total", self.commits, kind="write", outcome="committed"),
+            sample("txstore_transactions_total", 100, kind="read", outcome="committed"),
+            sample("txstore_transactions_total", self.refused, kind="read", outcome="unavailable"),
+        ]
+        for le in [*map(str, BUCKETS), "+Inf"]:
+            commits = self.commits * (self.commit_s <= float(le))
+            found.append(sample("txstore_transaction_duration_seconds_bucket", commits, kind="write", le=le))
+            found.append(sample("txstore_journal_sync_duration_seconds_bucket", self.sync_s <= float(le), le=le))
+        return found
+
+    def scrapes(self) -> list[list[Sample]]:
+        """Returns the scrapes of a healthy cluster that turns into this scene."""
+        totals, found = defaultdict[Any, float](float), []
+        for scene in [Scene()] * (STEPS - FAULTY_STEPS) + [self] * FAULTY_STEPS:
+            for name, labels, rate in scene.rates():
+                totals[name, labels] += rate * STEP_S
+            own = [*scene.gauges(), *(Sample(*series, total) for series, total in totals.items())]
+            found.append([*with_label(own, "node", "n2"), *of_status(scene.sight())])
+        return found
+
+    def readings(self) -> Readings:
+        scrapes = self.scrapes()
+
+        def window(seconds: float) -> Window:
+            steps = min(STEPS - 1, max(1, int(seconds) // STEP_S))
+            return Window(scrapes[-1], scrapes[-1 - steps], steps * STEP_S)
+
+        return Readings(self.sight(), window)
+
+
+NEARLY = Scene(
+    lag=999, doubt_s=9.9, free_mib=2_048, ahead_ms=499, blocking_s=2.9, aborts=28, journal_mib=255, refused=5
+)
+SCENES = [
+    (Scene(), ""),
+    (replace(NEARLY, commit_s=1, sync_s=0.25, elections=0.03, rollbacks=900), ""),
+    (Scene(commits=0, aborts=0), ""),
+    (Scene(commits=1, aborts=1, commit_s=9), ""),
+    (Scene(up=False), "node_answers n2 fail"),
+    (Scene(leader=None), "group_leader s1 fail"),
+    (Scene(lag=1_000), "replica_lag n2 warn"),
+    (Scene(compared_s=300), "replica_lag n2 warn"),
+    (Scene(lag=10_000), "replica_lag n2 fail"),
+    (Scene(stopped="damaged"), "replica_lag n2 fail"),
+    (Scene(doubt_s=10), "in_doubt_age cluster warn"),
+    (Scene(doubt_s=60), "in_doubt_age cluster fail"),
+    (Scene(free_mib=2_047), "disk_space n2 warn"),
+    (Scene(free_mib=511), "disk_space n2 fail"),
+    (Scene(refusal="read-only"), "disk_space n2 fail"),
+    (Scene(ahead_ms=-500), "clock_difference n2 warn"),
+    (Scene(ahead_ms=10_000), "clock_difference n2 fail"),
+    (Scene(elections=0.05), "leader_changes cluster warn"),
+    (Scene(blocking_s=3), "lock_blocking cluster warn"),
+    (Scene(aborts=50), "aborts cluster warn"),
+    (Scene(aborts=3, commits=2), "aborts cluster warn"),
+    (Scene(commit_s=2), "commit_latency cluster warn"),
+    (Scene(sync_s=0.3), "fsync_latency n2 warn"),
+    (Scene(sync_running_s=30), "fsync_latency n2 warn"),
+    (Scene(journal_mib=256), "journal_size n2 warn"),
+    (Scene(refused=6), "reads_refused cluster warn"),
+]
+EXPORTED = [check() for check in CHECKS.values() if check().promql()]
+
+
+@pytest.mark.parametrize(("scene", "alert"), SCENES)
+def test_our_checks_raise_exactly_the_expected_alert(scene, alert):
+    facts = {"status": scene.sight(), "metrics": scene.readings()}
+    found = [(check.name, each) for check in EXPORTED for each in check.judge(facts[check.source], {})]
+    assert ", ".join(f"{name} {each.subject} {each.state}" for name, each in found if is_bad(each.state)) == alert
+
+
+def promtool_case(scrapes: list[list[Sample]], alert: str) -> dict[str, Any]:
+    series, expected = defaultdict[str, list[str]](list), []
+    for name, labels, value in (each for scrape in scrapes for each in scrape):
+        assert name.removesuffix("_bucket") in METRICS
+        series[name + "{" + ",".join(f'{label}="{text}"' for label, text in labels) + "}"].append(str(value))
+    if alert:
+        check, subject, state = alert.split()
+        expected = [{"labels": f'{{check="{check}", subject="{subject}"}}', "value": SEVERITY[state]}]
+    worst = 'ALERTS{alertstate="firing", severity="critical"} * 3 or ALERTS{alertstate="firing"} * 2'
+    question = {"expr": f"max by (check, subject) ({worst})", "eval_time": f"{(len(scrapes) - 1) * STEP_S}s"}
+    return {
+        "interval": f"{STEP_S}s",
+        "input_series": [{"series": name, "values": " ".join(values)} for name, values in series.items()],
+        "promql_expr_test": [question | {"exp_samples": expected}],
+    }
+
+
+def test_prometheus_raises_the_same_alerts(tmp_path):
+    assert {alert.partition(" ")[0] for _, alert in SCENES} == {"", *(check.name for check in EXPORTED)}
+    web = sample("txstore_health_state", 3)
+    stopped = sample("txstore_health_check_state", 3, check="watch", subject="worker")
+    restarts = [[web, sample("txstore_node_starts_total", starts, node="n2")] for starts in (1, 2, 2, 2)]
+    cases = [
+        *(promtool_case(scene.scrapes(), alert) for scene, alert in SCENES),
+        promtool_case([[web, stopped]] * 3, "watch worker fail"),
+        promtool_case([[web, *of_status(Sight(None))]] * 3, "node_answers cluster fail"),
+        promtool_case(restarts, "node_answers n2 warn"),
+        promtool_case([[]] * 15, "watch web fail"),
+    ]
+    rules, tests = str(ROOT / "docker/prometheus/rules.yml"), tmp_path / "tests.yml"
+    tests.write_text(yaml.safe_dump({"rule_files": [rules], "evaluation_interval": f"{STEP_S}s", "tests": cases}))
+    subprocess.run(["promtool", "check", "rules", rules], check=True)
+    subprocess.run(["promtool", "test", "rules", tests], check=True)
+
+
+@pytest.mark.parametrize(
+    ("before", "seconds", "after"), [("ok", 2.5, "ok"), ("warn", 2.5, "warn"), ("warn", 2.3, "ok")]
+)
+def test_a_value_near_the_threshold_keeps_its_state(before, seconds, after):
+    known = {"cluster": Standing(before, datetime.now(UTC), "", None, ())}
+    assert [each.state for each in LockBlocking().judge(Scene(blocking_s=seconds).readings(), known)] == [after]
+
+
+@pytest.mark.parametrize("window", [Window([], [], 0), Window(Scene().gauges(), Scene().gauges(), 300)])
+def test_missing_or_old_metrics_are_not_healthy(window):
+    assert [each.state for each in LockBlocking().judge(Readings(Sight(status()), lambda _: window), {})] == ["unknown"]

@@ -1,0 +1,40 @@
+"""Rates stay right when nodes restart or miss a scrape, and when the clock is set."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.utils import timezone
+
+from monitoring.metrics import recent
+from monitoring.metrics.window import Window
+from monitoring.models import Scrape
+from nodes.metrics.samples import Histogram, Sample, sample
+
+
+def of_node(node: str, count: float, starts: int = 1, uptime_s: float = 0) -> list[Sample]:
+    values = {"count": count, "txstore_node_starts_total": starts, "txstore_node_uptime_seconds": uptime_s}
+    return [sample(name, value, node=node) for name, value in values.items()]
+
+
+def test_a_restarted_node_counts_from_zero_and_one_that_was_missing_not_at_all():
+    now = [*of_node("n1", 11), *of_node("n2", 20, starts=2), *of_node("n3", 9_000)]
+    assert Window(now, [*of_node("n1", 10), *of_node("n2", 10)], 5).increases("count") == {(): 21}
+
+
+def test_a_quantile_covers_only_the_window():
+    histogram = Histogram()
+    histogram.observe(7)
+    before = list(histogram.samples("took"))
+    histogram.observe(0.6)
+    assert Window(histogram.samples("took"), before, 5).quantiles(0.5, "took") == {(): 0.75}
+
+
+@pytest.mark.parametrize("hours", [-5, 5])
+def test_setting_the_clock_changes_no_rate_and_old_scrapes_go(db, hours):
+    for seconds in range(0, 1_200, 20):
+        recent.keep(of_node("n1", 3 * seconds, uptime_s=seconds))
+        Scrape.objects.update(at=timezone.now() + timedelta(hours=hours))
+    assert (recent.window(60).seconds, recent.window(60).rates("count")) == (60, {(): 3})
+    assert recent.window(9_999).seconds == recent.KEPT_S

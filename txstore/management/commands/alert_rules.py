@@ -1,0 +1,26 @@
+"""`manage.py alert_rules` prints the checks as a rule file for Prometheus."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+from django.db import DatabaseError
+
+from monitoring.checks import health
+from monitoring.checks.rules import CHECKS, check_named
+from monitoring.export import prometheus
+
+
+class Command(BaseCommand):
+    help = "Print the enabled checks, with the thresholds that are set in the admin, as rules for Prometheus."
+    requires_system_checks: list[str] = []
+
+    def handle(self, **_: Any) -> str:
+        try:
+            rows = health.schedules()
+            checks = [check_named(name, json.loads(rows[name].kwargs)) for name in CHECKS if name in rows]
+        except (DatabaseError, ValueError, TypeError) as error:
+            raise CommandError(f"The thresholds cannot be read from Django's database: {error}.") from error
+        return prometheus.rules(checks)
