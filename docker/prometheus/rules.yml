@@ -4,46 +4,46 @@ groups:
 - name: txstore
   interval: 5s
   rules:
-  - alert: TxstoreInDoubtAge
+  - alert: TxstoreTransactionInDoubt
     expr: max(txstore_in_doubt_oldest_seconds) >= 10.0
     labels:
       check: in_doubt_age
       subject: cluster
       severity: warning
     annotations:
-      summary: The check "Age in doubt" reports warn for the cluster.
+      summary: Transaction in doubt
       description: It waits for a coordinator group without a leader, and is resolved when that has one again.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#in_doubt_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
     for: 5s
     keep_firing_for: 5s
-  - alert: TxstoreInDoubtAge
+  - alert: TxstoreTransactionInDoubt
     expr: max(txstore_in_doubt_oldest_seconds) >= 60.0
     labels:
       check: in_doubt_age
       subject: cluster
       severity: critical
     annotations:
-      summary: The check "Age in doubt" reports fail for the cluster.
+      summary: Transaction in doubt
       description: It waits for a coordinator group without a leader, and is resolved when that has one again.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#in_doubt_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
     for: 5s
     keep_firing_for: 5s
-  - alert: TxstoreNodeAnswers
+  - alert: TxstoreNodeDown
     expr: max by (node) (changes(txstore_node_starts_total[1m])) > 0
     labels:
       check: node_answers
       subject: '{{ $labels.node }}'
       severity: warning
     annotations:
-      summary: The check "Node answers" reports warn for {{ $labels.node }}.
-      description: Its log says why it ended; one that runs is overloaded, or cut off from the others.
+      summary: 'Node down: {{ $labels.node }}'
+      description: Read the log of the node. If it still runs, it is overloaded or cut off from the others.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#node_answers'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
     keep_firing_for: 5s
-  - alert: TxstoreNodeAnswers
+  - alert: TxstoreNodeDown
     expr: max by (node) (txstore_node_up) == 0 or on () label_replace(max(txstore_cluster_up) == 0, "node", "cluster",
       "", "")
     labels:
@@ -51,20 +51,20 @@ groups:
       subject: '{{ $labels.node }}'
       severity: critical
     annotations:
-      summary: The check "Node answers" reports fail for {{ $labels.node }}.
-      description: Its log says why it ended; one that runs is overloaded, or cut off from the others.
+      summary: 'Node down: {{ $labels.node }}'
+      description: Read the log of the node. If it still runs, it is overloaded or cut off from the others.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#node_answers'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
     keep_firing_for: 5s
-  - alert: TxstoreGroupLeader
+  - alert: TxstoreGroupWithoutLeader
     expr: max by (group) (txstore_group_has_leader) == 0
     labels:
       check: group_leader
       subject: '{{ $labels.group }}'
       severity: critical
     annotations:
-      summary: The check "Group has a leader" reports fail for {{ $labels.group }}.
+      summary: 'Group without leader: {{ $labels.group }}'
       description: 'It takes no writes until a majority of its nodes is connected: see which nodes do not answer.'
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#group_leader'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
@@ -78,7 +78,7 @@ groups:
       subject: '{{ $labels.node }}'
       severity: warning
     annotations:
-      summary: The check "Replica lag" reports warn for {{ $labels.node }}.
+      summary: 'Replica lag: {{ $labels.node }}'
       description: It catches up by itself, unless its disk or processor is full. For one that stopped, see the
         log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#replica_lag'
@@ -93,7 +93,7 @@ groups:
       subject: '{{ $labels.node }}'
       severity: critical
     annotations:
-      summary: The check "Replica lag" reports fail for {{ $labels.node }}.
+      summary: 'Replica lag: {{ $labels.node }}'
       description: It catches up by itself, unless its disk or processor is full. For one that stopped, see the
         log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#replica_lag'
@@ -107,7 +107,7 @@ groups:
       subject: '{{ $labels.node }}'
       severity: warning
     annotations:
-      summary: The check "Disk space" reports warn for {{ $labels.node }}.
+      summary: 'Disk space: {{ $labels.node }}'
       description: Make room on its disk, but delete nothing of the store by hand.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#disk_space'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
@@ -121,7 +121,7 @@ groups:
       subject: '{{ $labels.node }}'
       severity: critical
     annotations:
-      summary: The check "Disk space" reports fail for {{ $labels.node }}.
+      summary: 'Disk space: {{ $labels.node }}'
       description: Make room on its disk, but delete nothing of the store by hand.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#disk_space'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
@@ -134,7 +134,7 @@ groups:
       subject: '{{ $labels.node }}'
       severity: warning
     annotations:
-      summary: The check "Clock difference" reports warn for {{ $labels.node }}.
+      summary: 'Clock difference: {{ $labels.node }}'
       description: See to the time service of its machine.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#clock_difference'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
@@ -147,7 +147,7 @@ groups:
       subject: '{{ $labels.node }}'
       severity: critical
     annotations:
-      summary: The check "Clock difference" reports fail for {{ $labels.node }}.
+      summary: 'Clock difference: {{ $labels.node }}'
       description: See to the time service of its machine.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#clock_difference'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
@@ -160,7 +160,7 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: warning
     annotations:
-      summary: The check "Canary" reports warn for {{ $labels.subject }}.
+      summary: 'Canary: {{ $labels.subject }}'
       description: Clients get the same error. If a snapshot does not add up, stop writing and keep data and logs.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#canary'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/?check_name=canary'
@@ -171,7 +171,7 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: critical
     annotations:
-      summary: The check "Canary" reports fail for {{ $labels.subject }}.
+      summary: 'Canary: {{ $labels.subject }}'
       description: Clients get the same error. If a snapshot does not add up, stop writing and keep data and logs.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#canary'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/?check_name=canary'
@@ -182,7 +182,7 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: warning
     annotations:
-      summary: The check "Databases" reports warn for {{ $labels.subject }}.
+      summary: 'Databases: {{ $labels.subject }}'
       description: The words say what to set or to end. For one that cannot be reached, see its own log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#databases'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
@@ -193,7 +193,7 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: critical
     annotations:
-      summary: The check "Databases" reports fail for {{ $labels.subject }}.
+      summary: 'Databases: {{ $labels.subject }}'
       description: The words say what to set or to end. For one that cannot be reached, see its own log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#databases'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
@@ -204,7 +204,7 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: warning
     annotations:
-      summary: The check "Invariants" reports warn for {{ $labels.subject }}.
+      summary: 'Invariants: {{ $labels.subject }}'
       description: The page Invariants shows the transaction that broke it, or why its query fails.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#invariants'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/invariant/'
@@ -215,7 +215,7 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: critical
     annotations:
-      summary: The check "Invariants" reports fail for {{ $labels.subject }}.
+      summary: 'Invariants: {{ $labels.subject }}'
       description: The page Invariants shows the transaction that broke it, or why its query fails.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#invariants'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/invariant/'
@@ -226,26 +226,26 @@ groups:
       subject: cluster
       severity: warning
     annotations:
-      summary: The check "Leader changes" reports warn for the cluster.
+      summary: Leader changes
       description: Look for a node that is overloaded or restarts, and for an unreliable network.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#leader_changes'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 10s
     keep_firing_for: 10s
-  - alert: TxstoreLockBlocking
+  - alert: TxstoreBlockingTransaction
     expr: max(txstore_lock_blocking_seconds) >= 3
     labels:
       check: lock_blocking
       subject: cluster
       severity: warning
     annotations:
-      summary: The check "Blocking transaction" reports warn for the cluster.
+      summary: Blocking transaction
       description: Find the transaction that the others wait for, and end it or let its owner finish it.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#lock_blocking'
-      evidence_url: '{{ $externalLabels.txstore_url }}/admin/transactions/?filter=slow'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/running/'
     for: 5s
     keep_firing_for: 5s
-  - alert: TxstoreAborts
+  - alert: TxstoreAbortsAndRetries
     expr: (((sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m])) / (sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m]))
       + sum(irate(txstore_transactions_total{kind!="read", outcome="committed"}[1m])))) >= 0.5) and (sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m]))
       >= 2)) or ((((sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m])) / (sum(irate(txstore_aborts_total{cause!="rolled_back"}[1m]))
@@ -258,7 +258,7 @@ groups:
       subject: cluster
       severity: warning
     annotations:
-      summary: The check "Aborts and retries" reports warn for the cluster.
+      summary: Aborts and retries
       description: The aborted transactions show which rows they competed for, or which statement failed.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#aborts'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/transactions/?filter=aborted'
@@ -272,13 +272,13 @@ groups:
       subject: cluster
       severity: warning
     annotations:
-      summary: The check "Commit latency" reports warn for the cluster.
+      summary: Commit latency
       description: The timelines of the slow transactions show whether they waited for locks, disks or processors.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#commit_latency'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/transactions/?filter=slow'
     for: 10s
     keep_firing_for: 10s
-  - alert: TxstoreFsyncLatency
+  - alert: TxstoreDiskLatency
     expr: (histogram_quantile(0.99, sum by (node, le) (irate(txstore_journal_sync_duration_seconds_bucket[1m])))
       >= 0.25) or (max by (node) (txstore_journal_sync_running_seconds) >= 0.25)
     labels:
@@ -286,7 +286,7 @@ groups:
       subject: '{{ $labels.node }}'
       severity: warning
     annotations:
-      summary: The check "Disk latency" reports warn for {{ $labels.node }}.
+      summary: 'Disk latency: {{ $labels.node }}'
       description: Look for other programs that use the disk, for a throttled volume, and for errors in the kernel's
         log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#fsync_latency'
@@ -300,14 +300,14 @@ groups:
       subject: '{{ $labels.node }}'
       severity: warning
     annotations:
-      summary: The check "Journal size" reports warn for {{ $labels.node }}.
+      summary: 'Journal size: {{ $labels.node }}'
       description: Look for a replica on this node that has stopped or cannot write its store. Delete no segment
         by hand.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#journal_size'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 110s
     keep_firing_for: 110s
-  - alert: TxstoreReadsRefused
+  - alert: TxstoreRefusedReads
     expr: ((sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) / sum(irate(txstore_transactions_total{kind="read"}[1m])))
       >= 0.05) and (sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) >= 0.5)
     labels:
@@ -315,10 +315,10 @@ groups:
       subject: cluster
       severity: warning
     annotations:
-      summary: The check "Refused reads" reports warn for the cluster.
+      summary: Refused reads
       description: Look for a group without a leader, and for long reads that keep the helper processes busy.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#reads_refused'
-      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/running/'
     for: 5s
     keep_firing_for: 5s
   - alert: TxstoreSelfCheck
@@ -328,7 +328,7 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: warning
     annotations:
-      summary: The check "Self-check" reports warn for {{ $labels.subject }}.
+      summary: 'Self-check: {{ $labels.subject }}'
       description: For an anomaly, stop writing what must be right, keep data and logs, and report the proof.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#self_check'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/selfcheck/'
@@ -339,30 +339,30 @@ groups:
       subject: '{{ $labels.subject }}'
       severity: critical
     annotations:
-      summary: The check "Self-check" reports fail for {{ $labels.subject }}.
+      summary: 'Self-check: {{ $labels.subject }}'
       description: For an anomaly, stop writing what must be right, keep data and logs, and report the proof.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#self_check'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/selfcheck/'
-  - alert: TxstoreWatch
+  - alert: TxstoreHealthChecksStopped
     expr: max by (subject) (txstore_health_check_state{check="watch"}) == 2
     labels:
       check: watch
       subject: '{{ $labels.subject }}'
       severity: warning
     annotations:
-      summary: The check "Watch" reports warn for {{ $labels.subject }}.
+      summary: 'Health checks stopped: {{ $labels.subject }}'
       description: See the logs of worker and beat, and whether the broker answers. Until then nobody checks the
         store.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'
-  - alert: TxstoreWatch
+  - alert: TxstoreHealthChecksStopped
     expr: max by (subject) (txstore_health_check_state{check="watch"}) == 3
     labels:
       check: watch
       subject: '{{ $labels.subject }}'
       severity: critical
     annotations:
-      summary: The check "Watch" reports fail for {{ $labels.subject }}.
+      summary: 'Health checks stopped: {{ $labels.subject }}'
       description: See the logs of worker and beat, and whether the broker answers. Until then nobody checks the
         store.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'

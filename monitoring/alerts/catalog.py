@@ -7,13 +7,22 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from monitoring.checks.rules import TITLES
 from monitoring.checks.verdicts import FAIL, WARN
 
 SEVERITIES = {WARN: "warning", FAIL: "critical"}
+# An alert is named after the problem, where the title of its check describes the healthy state.
+PROBLEMS = TITLES | {
+    "node_answers": "Node down",
+    "group_leader": "Group without leader",
+    "in_doubt_age": "Transaction in doubt",
+    "watch": "Health checks stopped",
+}
 EVIDENCE = {
     "in_doubt_age": "/admin/in-doubt/",
     "databases": "/admin/in-doubt/",
-    "lock_blocking": "/admin/transactions/?filter=slow",
+    "lock_blocking": "/admin/running/",
+    "reads_refused": "/admin/running/",
     "aborts": "/admin/transactions/?filter=aborted",
     "commit_latency": "/admin/transactions/?filter=slow",
     "fsync_latency": "/admin/history/",
@@ -45,8 +54,8 @@ INHIBITIONS = (
 
 
 def alert_name(check: str) -> str:
-    """Returns the name in Prometheus' style: `in_doubt_age` becomes `TxstoreInDoubtAge`."""
-    return "Txstore" + check.title().replace("_", "")
+    """Returns the name in Prometheus' style: the alerts of `node_answers` are `TxstoreNodeDown`."""
+    return "Txstore" + "".join(filter(str.isalpha, PROBLEMS[check].title()))
 
 
 def links(check: str, base_url: str = "") -> dict[str, str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from django.db import models
 
+from monitoring.alerts.catalog import PROBLEMS
 from monitoring.checks.rules import ADVICE, CLUSTER, TITLES
 
 PENDING, FIRING, RESOLVED = "pending", "firing", "resolved"
@@ -58,7 +59,7 @@ class Alert(models.Model):
         ]
 
     def __str__(self) -> str:
-        title = TITLES.get(self.check_name, self.check_name)
+        title = PROBLEMS.get(self.check_name, self.check_name)
         return title if self.subject == CLUSTER else f"{title}: {self.subject}"
 
     @property

@@ -2,7 +2,7 @@
 
     {"state": "warn", "since": datetime, "serves": true,
      "reasons": [{"check": "node_answers", "subject": "n2", "state": "warn", "since": datetime,
-                  "words": "n2 ended and began life 2", "advice": "Its log says why …"}],
+                  "words": "n2 ended and began life 2", "advice": "Read the log …"}],
      "checks": [
         {"check": "node_answers", "title": "Node answers", "enabled": true, "every_s": 5.0, "state": "warn",
          "at": datetime, "took_ms": 4, "words": "n2 ended and began life 2", "stale": false,

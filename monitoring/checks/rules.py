@@ -63,7 +63,7 @@ class NodeAnswers(StatusCheck):
     name = "node_answers"
     title = "Node answers"
     label = "node"
-    advice = "Its log says why it ended; one that runs is overloaded, or cut off from the others."
+    advice = "Read the log of the node. If it still runs, it is overloaded or cut off from the others."
 
     blind = FAIL
 

@@ -32,6 +32,10 @@ def _quantile(share: float, name: str, by: str = "node") -> str:
     return f"histogram_quantile({share}, {_rate(f'{name}_bucket', f'le, {by}')})"
 
 
+def _statements(figure: str) -> str:
+    return _max(f"txstore_statement_{figure}", "fingerprint")
+
+
 def _of_nodes(name: str) -> str:
     """Selects our processes, for every other exporter has the same `process_` metrics."""
     return f"{name} and on (instance, node) txstore_node_ready"
@@ -81,6 +85,13 @@ DASHBOARDS = {
         Panel("Stopped replicas", "none", "sum by (node) (txstore_replica_is_stopped)"),
     ),
     "Statements": (
+        Panel("Time per second", "s", _statements("busy_ratio")),
+        Panel("Calls", "ops", _statements("calls_per_second")),
+        Panel("Mean time", "s", f"{_statements('busy_ratio')} / ({_statements('calls_per_second')} > 0)"),
+        Panel("Rows", "rowsps", _statements("rows_per_second")),
+        Panel("Aborts", "ops", _statements("aborts_per_second")),
+        Panel("Lock waits per second", "s", _statements("lock_wait_ratio")),
+        Panel("Load by table", "ops", _max("txstore_table_accesses_per_second", "table, kind")),
         Panel("Plan cache misses", "ops", _rate("txstore_sql_plans_total")),
         Panel("Long statements that run", "none", _max("txstore_helpers_busy")),
         Panel("Long statements that wait", "none", _max("txstore_helper_tasks_waiting")),

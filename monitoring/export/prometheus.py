@@ -7,9 +7,9 @@ from typing import Any
 
 import yaml
 
-from monitoring.alerts.catalog import INHIBITIONS, SEVERITIES, alert_name, links
+from monitoring.alerts.catalog import INHIBITIONS, PROBLEMS, SEVERITIES, alert_name, links
 from monitoring.checks.base import CLUSTER, Check
-from monitoring.checks.rules import ADVICE, SELF_CHECK, TITLES, WATCH
+from monitoring.checks.rules import ADVICE, SELF_CHECK, WATCH
 from monitoring.checks.verdicts import FAIL, SEVERITY
 
 BASE_URL = "{{ $externalLabels.txstore_url }}"
@@ -49,7 +49,7 @@ def _reported(check: str) -> Iterator[dict[str, Any]]:
 
 def _rule(check: str, state: str, promql: str, label: str) -> dict[str, Any]:
     subject = f"{{{{ $labels.{label} }}}}" if label else CLUSTER
-    summary = f'The check "{TITLES[check]}" reports {state} for {subject if label else "the cluster"}.'
+    summary = f"{PROBLEMS[check]}: {subject}" if label else PROBLEMS[check]
     return {
         "alert": alert_name(check),
         "expr": promql,

@@ -16,6 +16,7 @@ from monitoring.checks import collect, health
 from monitoring.checks.rules import CLUSTER, Sight
 from monitoring.checks.verdicts import SEVERITY
 from monitoring.models import SignOfLife
+from monitoring.workload import metrics as workload
 from nodes.ids import node_name
 from nodes.metrics.samples import Sample, sample
 
@@ -31,6 +32,7 @@ def of_web() -> list[Sample]:
     found = list(of_status(sight))
     with suppress(DatabaseError, InterfaceError):
         found += _of_health(sight)
+        found += workload.samples(timezone.now())
     return found
 
 

@@ -15,7 +15,7 @@ NODE, WEB = "node", "web"
 
 
 class Metric(NamedTuple):
-    """`source` says which program measures it. `help` tells what the metric means and how to use it."""
+    """`source` says which program measures it. `help` says what the metric means and how to use it."""
 
     name: str
     kind: str
@@ -383,11 +383,57 @@ AROUND = (
     ),
 )
 
+WORKLOAD = (
+    Metric(
+        "txstore_statement_calls_per_second",
+        GAUGE,
+        "Calls of the 20 statements that took most time. The page Statements has the text of each fingerprint.",
+        ("fingerprint",),
+        WEB,
+    ),
+    Metric(
+        "txstore_statement_rows_per_second",
+        GAUGE,
+        "Rows returned or changed. Divide it by the calls to find large statements.",
+        ("fingerprint",),
+        WEB,
+    ),
+    Metric(
+        "txstore_statement_aborts_per_second",
+        GAUGE,
+        "Aborted attempts that contained the statement. It shows which statements conflict.",
+        ("fingerprint",),
+        WEB,
+    ),
+    Metric(
+        "txstore_statement_busy_ratio",
+        GAUGE,
+        "Seconds spent in the statement per second. Optimize the highest one first.",
+        ("fingerprint",),
+        WEB,
+    ),
+    Metric(
+        "txstore_statement_lock_wait_ratio",
+        GAUGE,
+        "Seconds spent waiting for locks per second. Compare it with the busy ratio.",
+        ("fingerprint",),
+        WEB,
+    ),
+    Metric(
+        "txstore_table_accesses_per_second",
+        GAUGE,
+        "Reads and writes of the 20 busiest tables, counted once per shard. It shows where the load goes.",
+        ("table", "kind"),
+        WEB,
+    ),
+)
+
 SECTIONS = {
     "Transactions": TRANSACTIONS,
     "Replicas": REPLICAS,
     "Journal": JOURNAL,
     "Node processes": PROCESS,
     "What the web server adds": AROUND,
+    "Statements and tables in the last complete minute, from the web server": WORKLOAD,
 }
 METRICS = {metric.name: metric for section in SECTIONS.values() for metric in section}

@@ -137,7 +137,7 @@ def end(up: Up) -> None:
 def stopped_without_a_lock(pid: int, home: Home) -> bool:
     """SIGSTOP, unless that would be in the middle of a transaction: whoever sleeps in one keeps all others out."""
     os.kill(pid, signal.SIGSTOP)
-    with contextlib.closing(sqlite3.connect(home.database_file, timeout=1, isolation_level=None)) as connection:
+    with contextlib.closing(sqlite3.connect(home.database_file, timeout=0.05, isolation_level=None)) as connection:
         try:
             connection.execute("BEGIN EXCLUSIVE")
             connection.execute("ROLLBACK")

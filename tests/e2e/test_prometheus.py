@@ -42,6 +42,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Containers]:
         with cluster_of(started, *NODES) as cluster:
             cluster.execute(TABLE)
             cluster.execute("INSERT INTO accounts (id, balance) VALUES (1, 0)")
+        work(started)
         yield started
 
 
@@ -140,7 +141,7 @@ def test_a_killed_node_fires_reaches_the_admin_through_alertmanager_and_resolves
 
     def origins() -> list[str]:
         found = [each["labels"] for each in get(running, "alertmanager", "9093/api/v2/alerts").json()]
-        wanted = {"alertname": "TxstoreNodeAnswers", "subject": "n2", "severity": "critical"}
+        wanted = {"alertname": "TxstoreNodeDown", "subject": "n2", "severity": "critical"}
         return sorted(each.get("origin", "prometheus") for each in found if wanted.items() <= each.items())
 
     running["n2"].signal(signal.SIGKILL)
@@ -161,8 +162,8 @@ def look_at_the_pages(window: Window, running: Containers) -> None:
     page = window.page
     window.log_in((running.directory / "secrets" / "admin-password").read_text().strip())
     window.open("/admin/alerts/")
-    expect(page.locator("section", has_text="Reported by Alertmanager")).to_contain_text("Node answers: n2")
-    page.get_by_role("link", name="Node answers: n2").first.press("Enter")
+    expect(page.locator("section", has_text="Reported by Alertmanager")).to_contain_text("Node down: n2")
+    page.get_by_role("link", name="Node down: n2").first.press("Enter")
     page.get_by_label("Reason").fill("I am starting it")
     for key in ("Tab", "Tab", "Enter"):
         page.keyboard.press(key)

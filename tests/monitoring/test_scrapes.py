@@ -10,6 +10,8 @@ from django.utils import timezone
 from monitoring.metrics import recent
 from monitoring.metrics.window import Window
 from monitoring.models import Scrape
+from monitoring.workload import metrics
+from monitoring.workload.models import ShardUsage, StatementUsage
 from nodes.metrics.samples import Histogram, Sample, sample
 
 
@@ -38,3 +40,16 @@ def test_setting_the_clock_changes_no_rate_and_old_scrapes_go(db, hours):
         Scrape.objects.update(at=timezone.now() + timedelta(hours=hours))
     assert (recent.window(60).seconds, recent.window(60).rates("count")) == (60, {(): 3})
     assert recent.window(9_999).seconds == recent.KEPT_S
+
+
+def test_only_the_busiest_statements_and_tables_become_series(db):
+    at = timezone.now().replace(second=0, microsecond=0)
+    for number in range(30):
+        StatementUsage.objects.create(
+            span_s=60, at=at, text=f"SELECT secret{number}", calls=60 * number, total_s=number
+        )
+        ShardUsage.objects.create(span_s=60, at=at, table=f"t{number}", shard="s1", reads=60 * number)
+    found = list(metrics.samples(at + timedelta(seconds=90)))
+    for name in ("txstore_statement_calls_per_second", "txstore_table_accesses_per_second"):
+        assert sorted(each.value for each in found if each.name == name and each.value) == list(range(10, 30))
+    assert "secret" not in str(found)

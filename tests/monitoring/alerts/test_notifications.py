@@ -67,7 +67,7 @@ def test_a_dead_node_and_forty_groups_send_one_mail_and_one_for_the_end(watch, m
         watch.find("canary", cluster=state)
         for _ in range(15):
             watch.wait(5)
-    assert subjects(mails) == ["FAIL Node answers: n2 (and 40 more)", "RESOLVED Node answers: n2 (and 40 more)"]
+    assert subjects(mails) == ["FAIL Node down: n2 (and 40 more)", "RESOLVED Node down: n2 (and 40 more)"]
     assert "http://127.0.0.1:8000/docs/monitoring#node_answers" in mails[0].get_payload()
 
 
@@ -150,7 +150,7 @@ def test_the_web_server_mails_that_the_worker_has_stopped(watch, mails, monkeypa
     oversight.look()
     watch.now += mail.GROUP_WAIT
     oversight.tell()
-    assert subjects(mails) == ["FAIL Watch: worker (and 1 more)"]
+    assert subjects(mails) == ["FAIL Health checks stopped: worker (and 1 more)"]
 
 
 @pytest.mark.parametrize(
