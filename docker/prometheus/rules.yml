@@ -305,8 +305,8 @@ groups:
         by hand.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#journal_size'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
-    for: 110s
-    keep_firing_for: 110s
+    for: 10s
+    keep_firing_for: 10s
   - alert: TxstoreRefusedReads
     expr: ((sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) / sum(irate(txstore_transactions_total{kind="read"}[1m])))
       >= 0.05) and (sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) >= 0.5)

@@ -186,7 +186,6 @@ class JournalSize(MetricCheck):
     label = "node"
     every_s = 10
 
-    patience: int = 12
     warn_mib: float = 256
 
     def condition(self, scale: float) -> Expression:

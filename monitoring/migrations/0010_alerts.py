@@ -18,7 +18,7 @@ CHECKS = {
     ),
     "commit_latency": ("Check: commit latency", 5, {"patience": 3, "warn_ms": 1000, "min_per_s": 2}),
     "fsync_latency": ("Check: disk latency", 5, {"patience": 2, "warn_ms": 250}),
-    "journal_size": ("Check: journal size", 10, {"patience": 12, "warn_mib": 256}),
+    "journal_size": ("Check: journal size", 10, {"patience": 2, "warn_mib": 256}),
     "reads_refused": ("Check: refused reads", 5, {"patience": 2, "warn_share": 0.05, "min_per_s": 0.5}),
 }
 

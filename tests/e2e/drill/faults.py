@@ -73,7 +73,7 @@ def held_lock(site: Site) -> Iterator[str]:
             txn.execute(ADD, [0, 0])  # An idle transaction would be rolled back.
 
     with site.cluster.client() as client, ThreadPoolExecutor(1) as thread:
-        holder = thread.submit(client.run, hold, timeout=HELD_S)
+        holder = thread.submit(client.run, hold, timeout=2 * HELD_S)
         assert is_held.wait(30), holder.result()
         yield "holds a lock on accounts"
         holder.result()
