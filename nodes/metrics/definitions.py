@@ -25,408 +25,178 @@ class Metric(NamedTuple):
     is_essential: bool = False
 
 
-def _essential(metric: Metric) -> Metric:
-    return metric._replace(is_essential=True)
-
-
-def _latency(name: str, help: str, labels: tuple[str, ...] = (), source: str = NODE) -> Metric:
-    return Metric(name, HISTOGRAM, help, labels, source)
-
-
+# fmt: off
 TRANSACTIONS = (
-    _essential(
-        Metric(
-            "txstore_transactions_total",
-            COUNTER,
-            "Finished requests of the kinds read, write and interactive. The outcome is committed or an error code."
-            " The rate of the committed ones is the throughput.",
-            ("kind", "outcome"),
-        )
-    ),
-    _essential(
-        _latency(
-            "txstore_transaction_duration_seconds",
-            "Time from the arrival of a request, or the begin of an interactive transaction, to its commit."
-            " Compare the 99th percentile with last week.",
-            ("kind",),
-        )
-    ),
-    _essential(
-        Metric(
-            "txstore_aborts_total",
-            COUNTER,
-            "Aborted attempts by cause."
-            " Many with the cause wounded or timed_out mean that transactions compete for the same rows.",
-            ("cause",),
-        )
-    ),
-    Metric(
-        "txstore_transactions_open",
-        GAUGE,
-        "Requests and interactive transactions that are under way now. Growth means that work piles up.",
-        ("kind",),
-    ),
-    _essential(
-        _latency(
-            "txstore_lock_wait_seconds",
-            "Time that statements waited for locks of other transactions."
-            " A high percentile points to a hot row or a long transaction.",
-        )
-    ),
-    Metric(
-        "txstore_lock_waiters", GAUGE, "Transactions that wait for a lock now. The page of running work shows for whom."
-    ),
-    Metric(
-        "txstore_lock_blocking_seconds",
-        GAUGE,
-        "Longest time for which a lock holder has made others wait. Seconds mean that a transaction was left open.",
-        ("table",),
-    ),
-    Metric(
-        "txstore_locks_held", GAUGE, "Locks that the shards led by this node hold now. Large transactions raise it."
-    ),
-    _essential(
-        Metric(
-            "txstore_in_doubt_transactions",
-            GAUGE,
-            "Prepared transactions whose outcome a shard has not heard yet."
-            " A few for milliseconds are normal under load.",
-        )
-    ),
-    _essential(
-        Metric(
-            "txstore_in_doubt_oldest_seconds",
-            GAUGE,
-            "Age of the oldest transaction in doubt. Seconds mean that a coordinator group has no leader.",
-        )
-    ),
+    Metric("txstore_transactions_total", COUNTER, labels=("kind", "outcome"), is_essential=True,
+           help="Finished requests of the kinds read, write and interactive. The outcome is committed or an error"
+                " code. The rate of the committed ones is the throughput."),
+    Metric("txstore_transaction_duration_seconds", HISTOGRAM, labels=("kind",), is_essential=True,
+           help="Time from the arrival of a request, or the begin of an interactive transaction, to its commit."
+                " Compare the 99th percentile with last week."),
+    Metric("txstore_aborts_total", COUNTER, labels=("cause",), is_essential=True,
+           help="Aborted attempts by cause. Many with the cause wounded or timed_out mean that transactions compete"
+                " for the same rows."),
+    Metric("txstore_transactions_open", GAUGE, labels=("kind",),
+           help="Requests and interactive transactions that are under way now. Growth means that work piles up."),
+    Metric("txstore_lock_wait_seconds", HISTOGRAM, is_essential=True,
+           help="Time that statements waited for locks of other transactions. A high percentile points to a hot row"
+                " or a long transaction."),
+    Metric("txstore_lock_waiters", GAUGE,
+           help="Transactions that wait for a lock now. The page of running work shows for whom."),
+    Metric("txstore_lock_blocking_seconds", GAUGE, labels=("table",),
+           help="Longest time for which a lock holder has made others wait. Seconds mean that a transaction was left"
+                " open."),
+    Metric("txstore_locks_held", GAUGE,
+           help="Locks that the shards led by this node hold now. Large transactions raise it."),
+    Metric("txstore_in_doubt_transactions", GAUGE, is_essential=True,
+           help="Prepared transactions whose outcome a shard has not heard yet. A few for milliseconds are normal"
+                " under load."),
+    Metric("txstore_in_doubt_oldest_seconds", GAUGE, is_essential=True,
+           help="Age of the oldest transaction in doubt. Seconds mean that a coordinator group has no leader."),
 )
 
 REPLICAS = (
-    _essential(
-        Metric(
-            "txstore_replica_is_leader",
-            GAUGE,
-            "1 if this replica leads its group and serves requests. The sum over all nodes should be 1 for each group.",
-            ("group",),
-        )
-    ),
-    Metric(
-        "txstore_replica_epoch",
-        GAUGE,
-        "Term (Raft) or ballot (Paxos) that this replica has seen. It rises with each election.",
-        ("group",),
-    ),
-    Metric(
-        "txstore_replica_elections_won_total",
-        COUNTER,
-        "Elections won, without planned hand-overs. Several in an hour mean an overloaded node or a bad network.",
-        ("group",),
-    ),
-    Metric(
-        "txstore_replica_is_stopped",
-        GAUGE,
-        "1 if this replica has stopped because it could not apply an entry. The status of the cluster says why.",
-        ("group",),
-    ),
-    Metric(
-        "txstore_replica_stores_received_total",
-        COUNTER,
-        "Copies of the whole store that this replica has fetched. Repeated ones mean that it cannot keep up.",
-        ("group",),
-    ),
-    Metric(
-        "txstore_log_applied_slot",
-        GAUGE,
-        "Last log entry that this replica has applied. Compare its growth between shards to find a hot one.",
-        ("group",),
-    ),
-    Metric(
-        "txstore_log_entries",
-        GAUGE,
-        "Log entries that this replica keeps for others that lag behind. It grows while a replica is away.",
-        ("group",),
-    ),
-    Metric(
-        "txstore_store_bytes",
-        GAUGE,
-        "Size of this replica's SQLite file. Compare shards to find uneven data.",
-        ("group",),
-    ),
+    Metric("txstore_replica_is_leader", GAUGE, labels=("group",), is_essential=True,
+           help="1 if this replica leads its group and serves requests. The sum over all nodes should be 1 for each"
+                " group."),
+    Metric("txstore_replica_epoch", GAUGE, labels=("group",),
+           help="Term (Raft) or ballot (Paxos) that this replica has seen. It rises with each election."),
+    Metric("txstore_replica_elections_won_total", COUNTER, labels=("group",),
+           help="Elections won, without planned hand-overs. Several in an hour mean an overloaded node or a bad"
+                " network."),
+    Metric("txstore_replica_is_stopped", GAUGE, labels=("group",),
+           help="1 if this replica has stopped because it could not apply an entry. The status of the cluster says"
+                " why."),
+    Metric("txstore_replica_stores_received_total", COUNTER, labels=("group",),
+           help="Copies of the whole store that this replica has fetched. Repeated ones mean that it cannot keep up."),
+    Metric("txstore_log_applied_slot", GAUGE, labels=("group",),
+           help="Last log entry that this replica has applied. Compare its growth between shards to find a hot one."),
+    Metric("txstore_log_entries", GAUGE, labels=("group",),
+           help="Log entries that this replica keeps for others that lag behind. It grows while a replica is away."),
+    Metric("txstore_store_bytes", GAUGE, labels=("group",),
+           help="Size of this replica's SQLite file. Compare shards to find uneven data."),
 )
 
 JOURNAL = (
-    _essential(
-        _latency(
-            "txstore_journal_sync_duration_seconds",
-            "Time that the disk took to write and fdatasync one batch of the journal."
-            " Each commit waits for it on a majority of the replicas.",
-        )
-    ),
-    Metric(
-        "txstore_journal_sync_running_seconds",
-        GAUGE,
-        "Age of the sync that runs now, or 0. It shows a disk that hangs.",
-    ),
-    Metric(
-        "txstore_journal_written_bytes_total",
-        COUNTER,
-        "Bytes that were appended to the journal. Compare its rate with what the disk can write.",
-    ),
-    Metric("txstore_journal_bytes", GAUGE, "Size of the journal on disk. It should shrink within minutes of a burst."),
-    Metric(
-        "txstore_journal_segments",
-        GAUGE,
-        "Files of the journal that are still needed. Steady growth means that compaction is stuck.",
-    ),
+    Metric("txstore_journal_sync_duration_seconds", HISTOGRAM, is_essential=True,
+           help="Time that the disk took to write and fdatasync one batch of the journal. Each commit waits for it"
+                " on a majority of the replicas."),
+    Metric("txstore_journal_sync_running_seconds", GAUGE,
+           help="Age of the sync that runs now, or 0. It shows a disk that hangs."),
+    Metric("txstore_journal_written_bytes_total", COUNTER,
+           help="Bytes that were appended to the journal. Compare its rate with what the disk can write."),
+    Metric("txstore_journal_bytes", GAUGE,
+           help="Size of the journal on disk. It should shrink within minutes of a burst."),
+    Metric("txstore_journal_segments", GAUGE,
+           help="Files of the journal that are still needed. Steady growth means that compaction is stuck."),
 )
 
 PROCESS = (
-    _essential(
-        _latency(
-            "txstore_event_loop_delay_seconds",
-            "How late the node's event loop ran its regular tick. Everything on the node waits for that long.",
-        )
-    ),
-    _essential(
-        Metric("txstore_disk_free_bytes", GAUGE, "Free space where the node keeps its data. Keep it above 2 GiB.")
-    ),
-    Metric(
-        "txstore_disk_refuses_writes", GAUGE, "1 while the node refuses writes because of its disk. Make room there."
-    ),
-    Metric(
-        "txstore_node_ready",
-        GAUGE,
-        "1 if the node takes part in its cluster and serves requests. Wait for it after a restart.",
-    ),
-    Metric("txstore_node_starts_total", COUNTER, "How often this node has started on its data. A jump means a crash."),
-    Metric("txstore_node_uptime_seconds", GAUGE, "Time since the node started. Setting the clock does not change it."),
-    Metric(
-        "txstore_peer_connected",
-        GAUGE,
-        "1 if the connection to that other node is open. A 0 between two running nodes means a network partition.",
-        ("peer",),
-    ),
-    Metric(
-        "txstore_client_connections",
-        GAUGE,
-        "Open connections of clients to this node. Steady growth means that a client leaks them.",
-    ),
-    Metric(
-        "txstore_network_sent_bytes_total",
-        COUNTER,
-        "Bytes sent to other nodes and to clients. Compare its rate with the bandwidth.",
-    ),
-    Metric(
-        "txstore_network_received_bytes_total",
-        COUNTER,
-        "Bytes received from other nodes and clients. It jumps while a store is copied.",
-    ),
-    Metric(
-        "txstore_helpers_busy", GAUGE, "Helper processes that run long statements now. At 8, further statements wait."
-    ),
-    Metric(
-        "txstore_helper_tasks_waiting",
-        GAUGE,
-        "Long statements that wait for a helper process. Look for expensive statements if it stays above 0.",
-    ),
-    Metric(
-        "txstore_sql_plans_total",
-        COUNTER,
-        "Statement texts that were not in the plan cache. Use parameters if the rate is high.",
-    ),
-    Metric("txstore_sql_plans_cached", GAUGE, "Statement texts whose analysis is cached. At 2,000, the cache is full."),
-    _essential(
-        Metric(
-            "process_cpu_seconds_total",
-            COUNTER,
-            "Processor time used. A rate near 1 means that the node's loop is full.",
-        )
-    ),
-    _essential(
-        Metric("process_resident_memory_bytes", GAUGE, "Physical memory used. It should level off under steady load.")
-    ),
-    Metric(
-        "process_virtual_memory_bytes", GAUGE, "Virtual memory used. It matters only where address space is limited."
-    ),
-    Metric("process_open_fds", GAUGE, "Open file descriptors. Compare it with process_max_fds."),
-    Metric("process_max_fds", GAUGE, "Limit of open file descriptors. Near the limit, the node refuses clients."),
-    Metric(
-        "process_start_time_seconds", GAUGE, "Start of the process, in seconds since 1970. A change means a restart."
-    ),
-    Metric(
-        "txstore_build_info",
-        GAUGE,
-        "Always 1. The labels name the versions that run. Use them to follow an upgrade.",
-        ("version", "code", "python"),
-    ),
+    Metric("txstore_event_loop_delay_seconds", HISTOGRAM, is_essential=True,
+           help="How late the node's event loop ran its regular tick. Everything on the node waits for that long."),
+    Metric("txstore_disk_free_bytes", GAUGE, is_essential=True,
+           help="Free space where the node keeps its data. Keep it above 2 GiB."),
+    Metric("txstore_disk_refuses_writes", GAUGE,
+           help="1 while the node refuses writes because of its disk. Make room there."),
+    Metric("txstore_node_ready", GAUGE,
+           help="1 if the node takes part in its cluster and serves requests. Wait for it after a restart."),
+    Metric("txstore_node_starts_total", COUNTER,
+           help="How often this node has started on its data. A jump means a crash."),
+    Metric("txstore_node_uptime_seconds", GAUGE,
+           help="Time since the node started. Setting the clock does not change it."),
+    Metric("txstore_peer_connected", GAUGE, labels=("peer",),
+           help="1 if the connection to that other node is open. A 0 between two running nodes means a network"
+                " partition."),
+    Metric("txstore_client_connections", GAUGE,
+           help="Open connections of clients to this node. Steady growth means that a client leaks them."),
+    Metric("txstore_network_sent_bytes_total", COUNTER,
+           help="Bytes sent to other nodes and to clients. Compare its rate with the bandwidth."),
+    Metric("txstore_network_received_bytes_total", COUNTER,
+           help="Bytes received from other nodes and clients. It jumps while a store is copied."),
+    Metric("txstore_helpers_busy", GAUGE,
+           help="Helper processes that run long statements now. At 8, further statements wait."),
+    Metric("txstore_helper_tasks_waiting", GAUGE,
+           help="Long statements that wait for a helper process. Look for expensive statements if it stays above 0."),
+    Metric("txstore_sql_plans_total", COUNTER,
+           help="Statement texts that were not in the plan cache. Use parameters if the rate is high."),
+    Metric("txstore_sql_plans_cached", GAUGE,
+           help="Statement texts whose analysis is cached. At 2,000, the cache is full."),
+    Metric("process_cpu_seconds_total", COUNTER, is_essential=True,
+           help="Processor time used. A rate near 1 means that the node's loop is full."),
+    Metric("process_resident_memory_bytes", GAUGE, is_essential=True,
+           help="Physical memory used. It should level off under steady load."),
+    Metric("process_virtual_memory_bytes", GAUGE,
+           help="Virtual memory used. It matters only where address space is limited."),
+    Metric("process_open_fds", GAUGE,
+           help="Open file descriptors. Compare it with process_max_fds."),
+    Metric("process_max_fds", GAUGE,
+           help="Limit of open file descriptors. Near the limit, the node refuses clients."),
+    Metric("process_start_time_seconds", GAUGE,
+           help="Start of the process, in seconds since 1970. A change means a restart."),
+    Metric("txstore_build_info", GAUGE, labels=("version", "code", "python"),
+           help="Always 1. The labels name the versions that run. Use them to follow an upgrade."),
 )
 
 AROUND = (
-    _essential(
-        Metric(
-            "txstore_node_up",
-            GAUGE,
-            "1 if the node has answered the web server, 0 if not. At 0, read the node's log.",
-            ("node",),
-            WEB,
-        )
-    ),
-    _essential(
-        Metric(
-            "txstore_health_check_state",
-            GAUGE,
-            "State of a health check for one subject: 0 ok, 1 unknown, 2 warn, 3 fail. The admin shows the reason.",
-            ("check", "subject"),
-            WEB,
-        )
-    ),
-    _essential(
-        Metric(
-            "txstore_replica_lag_entries",
-            GAUGE,
-            "Log entries that are chosen and not applied by a voting replica."
-            " A number that grows means a slow disk or processor.",
-            ("group", "node"),
-            WEB,
-        )
-    ),
-    Metric(
-        "txstore_health_state",
-        GAUGE,
-        "The overall verdict: 0 ok, 1 unknown, 2 warn, 3 fail. Look at it first.",
-        (),
-        WEB,
-    ),
-    Metric("txstore_cluster_up", GAUGE, "1 if any node answers the web server. At 0, all requests fail.", (), WEB),
-    Metric(
-        "txstore_group_has_leader", GAUGE, "1 if the group has a leader. At 0, it takes no writes.", ("group",), WEB
-    ),
-    Metric(
-        "txstore_group_voters",
-        GAUGE,
-        "Voting members of the group. A quorum is more than half of them.",
-        ("group",),
-        WEB,
-    ),
-    Metric(
-        "txstore_group_voters_up",
-        GAUGE,
-        "Voting members that answer. Check it before you stop a node.",
-        ("group",),
-        WEB,
-    ),
-    Metric(
-        "txstore_group_compared_seconds",
-        GAUGE,
-        "Time since the replicas of a shard last compared rows and agreed. Minutes mean that no majority agrees.",
-        ("group",),
-        WEB,
-    ),
-    Metric(
-        "txstore_canary_duration_seconds",
-        GAUGE,
-        "Duration of the canary's last commit. It shows the latency even when no client is active.",
-        (),
-        WEB,
-    ),
-    Metric(
-        "txstore_celery_silent_seconds",
-        GAUGE,
-        "Time since the Celery worker and beat last gave a sign of life. Above 20 s, no checks run.",
-        ("program",),
-        WEB,
-    ),
-    Metric(
-        "txstore_clock_offset_seconds",
-        GAUGE,
-        "Difference between a node's clock and the median of all nodes. Reads by time of day depend on it.",
-        ("node",),
-        WEB,
-    ),
-    Metric(
-        "txstore_http_requests_total",
-        COUNTER,
-        "HTTP requests answered, by status code. 429 and 503 mean that callers reach limits.",
-        ("code",),
-        WEB,
-    ),
-    _latency(
-        "txstore_http_request_duration_seconds",
-        "Time to answer an HTTP request. Compare it with the duration of transactions to see what the web server adds.",
-        (),
-        WEB,
-    ),
-    Metric(
-        "txstore_http_requests_waiting",
-        GAUGE,
-        "HTTP requests that wait for a thread. Add a web server if it stays above 0.",
-        (),
-        WEB,
-    ),
-    Metric(
-        "txstore_http_connections", GAUGE, "Open HTTP connections. Compare it with TXSTORE_WEB_CONNECTIONS.", (), WEB
-    ),
-    Metric(
-        "txstore_database_oldest_prepared_seconds",
-        GAUGE,
-        "Age of the oldest prepared transaction in a registered PostgreSQL database. It holds locks and stops vacuum.",
-        ("database",),
-        WEB,
-    ),
-    Metric(
-        "txstore_alerts_firing",
-        GAUGE,
-        "Alerts that fire now, muted ones too. The page Alerts lists them.",
-        ("severity",),
-        WEB,
-    ),
+    Metric("txstore_node_up", GAUGE, labels=("node",), source=WEB, is_essential=True,
+           help="1 if the node has answered the web server, 0 if not. At 0, read the node's log."),
+    Metric("txstore_health_check_state", GAUGE, labels=("check", "subject"), source=WEB, is_essential=True,
+           help="State of a health check for one subject: 0 ok, 1 unknown, 2 warn, 3 fail. The admin shows the"
+                " reason."),
+    Metric("txstore_replica_lag_entries", GAUGE, labels=("group", "node"), source=WEB, is_essential=True,
+           help="Log entries that are chosen and not applied by a voting replica. A number that grows means a slow"
+                " disk or processor."),
+    Metric("txstore_health_state", GAUGE, source=WEB,
+           help="The overall verdict: 0 ok, 1 unknown, 2 warn, 3 fail. Look at it first."),
+    Metric("txstore_cluster_up", GAUGE, source=WEB,
+           help="1 if any node answers the web server. At 0, all requests fail."),
+    Metric("txstore_group_has_leader", GAUGE, labels=("group",), source=WEB,
+           help="1 if the group has a leader. At 0, it takes no writes."),
+    Metric("txstore_group_voters", GAUGE, labels=("group",), source=WEB,
+           help="Voting members of the group. A quorum is more than half of them."),
+    Metric("txstore_group_voters_up", GAUGE, labels=("group",), source=WEB,
+           help="Voting members that answer. Check it before you stop a node."),
+    Metric("txstore_group_compared_seconds", GAUGE, labels=("group",), source=WEB,
+           help="Time since the replicas of a shard last compared rows and agreed. Minutes mean that no majority"
+                " agrees."),
+    Metric("txstore_canary_duration_seconds", GAUGE, source=WEB,
+           help="Duration of the canary's last commit. It shows the latency even when no client is active."),
+    Metric("txstore_celery_silent_seconds", GAUGE, labels=("program",), source=WEB,
+           help="Time since the Celery worker and beat last gave a sign of life. Above 20 s, no checks run."),
+    Metric("txstore_clock_offset_seconds", GAUGE, labels=("node",), source=WEB,
+           help="Difference between a node's clock and the median of all nodes. Reads by time of day depend on it."),
+    Metric("txstore_http_requests_total", COUNTER, labels=("code",), source=WEB,
+           help="HTTP requests answered, by status code. 429 and 503 mean that callers reach limits."),
+    Metric("txstore_http_request_duration_seconds", HISTOGRAM, source=WEB,
+           help="Time to answer an HTTP request. Compare it with the duration of transactions to see what the web"
+                " server adds."),
+    Metric("txstore_http_requests_waiting", GAUGE, source=WEB,
+           help="HTTP requests that wait for a thread. Add a web server if it stays above 0."),
+    Metric("txstore_http_connections", GAUGE, source=WEB,
+           help="Open HTTP connections. Compare it with TXSTORE_WEB_CONNECTIONS."),
+    Metric("txstore_database_oldest_prepared_seconds", GAUGE, labels=("database",), source=WEB,
+           help="Age of the oldest prepared transaction in a registered PostgreSQL database. It holds locks and"
+                " stops vacuum."),
+    Metric("txstore_alerts_firing", GAUGE, labels=("severity",), source=WEB,
+           help="Alerts that fire now, muted ones too. The page Alerts lists them."),
 )
 
 WORKLOAD = (
-    Metric(
-        "txstore_statement_calls_per_second",
-        GAUGE,
-        "Calls of the 20 statements that took most time. The page Statements has the text of each fingerprint.",
-        ("fingerprint",),
-        WEB,
-    ),
-    Metric(
-        "txstore_statement_rows_per_second",
-        GAUGE,
-        "Rows returned or changed. Divide it by the calls to find large statements.",
-        ("fingerprint",),
-        WEB,
-    ),
-    Metric(
-        "txstore_statement_aborts_per_second",
-        GAUGE,
-        "Aborted attempts that contained the statement. It shows which statements conflict.",
-        ("fingerprint",),
-        WEB,
-    ),
-    Metric(
-        "txstore_statement_busy_ratio",
-        GAUGE,
-        "Seconds spent in the statement per second. Optimize the highest one first.",
-        ("fingerprint",),
-        WEB,
-    ),
-    Metric(
-        "txstore_statement_lock_wait_ratio",
-        GAUGE,
-        "Seconds spent waiting for locks per second. Compare it with the busy ratio.",
-        ("fingerprint",),
-        WEB,
-    ),
-    Metric(
-        "txstore_table_accesses_per_second",
-        GAUGE,
-        "Reads and writes of the 20 busiest tables, counted once per shard. It shows where the load goes.",
-        ("table", "kind"),
-        WEB,
-    ),
+    Metric("txstore_statement_calls_per_second", GAUGE, labels=("fingerprint",), source=WEB,
+           help="Calls of the 20 statements that took most time. The page Statements has the text of each"
+                " fingerprint."),
+    Metric("txstore_statement_rows_per_second", GAUGE, labels=("fingerprint",), source=WEB,
+           help="Rows returned or changed. Divide it by the calls to find large statements."),
+    Metric("txstore_statement_aborts_per_second", GAUGE, labels=("fingerprint",), source=WEB,
+           help="Aborted attempts that contained the statement. It shows which statements conflict."),
+    Metric("txstore_statement_busy_ratio", GAUGE, labels=("fingerprint",), source=WEB,
+           help="Seconds spent in the statement per second. Optimize the highest one first."),
+    Metric("txstore_statement_lock_wait_ratio", GAUGE, labels=("fingerprint",), source=WEB,
+           help="Seconds spent waiting for locks per second. Compare it with the busy ratio."),
+    Metric("txstore_table_accesses_per_second", GAUGE, labels=("table", "kind"), source=WEB,
+           help="Reads and writes of the 20 busiest tables, counted once per shard. It shows where the load goes."),
 )
+# fmt: on
 
 SECTIONS = {
     "Transactions": TRANSACTIONS,
