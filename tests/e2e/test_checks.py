@@ -137,6 +137,8 @@ def end(up: Up) -> None:
 def stopped_without_a_lock(pid: int, home: Home) -> bool:
     """SIGSTOP, unless that would be in the middle of a transaction: whoever sleeps in one keeps all others out."""
     os.kill(pid, signal.SIGSTOP)
+    # The signal takes a moment, in which a thread could still take the lock.
+    eventually(lambda: all(") T " in file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/stat")))
     with contextlib.closing(sqlite3.connect(home.database_file, timeout=0.05, isolation_level=None)) as connection:
         try:
             connection.execute("BEGIN EXCLUSIVE")

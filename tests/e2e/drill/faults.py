@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from tests.e2e import small_disk
 from tests.e2e.cluster import tied_to_us
@@ -62,19 +61,16 @@ def full_disk(site: Site) -> Iterator[str]:
 @contextmanager
 def held_lock(site: Site) -> Iterator[str]:
     """Locks 20 accounts, so that the load runs into one of them at once."""
-    is_held = threading.Event()
+    with site.cluster.client() as client, client.transaction() as txn, ThreadPoolExecutor(1) as thread:
 
-    def hold(txn: Any) -> None:
-        for account in range(20):
-            txn.execute(ADD, [0, account])
-        is_held.set()
-        for _ in range(HELD_S // 5):
-            time.sleep(5)
-            txn.execute(ADD, [0, 0])  # An idle transaction would be rolled back.
+        def hold() -> None:
+            for _ in range(HELD_S // 5):
+                time.sleep(5)
+                txn.execute(ADD, [0, 0])  # An idle transaction would be rolled back.
 
-    with site.cluster.client() as client, ThreadPoolExecutor(1) as thread:
-        holder = thread.submit(client.run, hold, timeout=2 * HELD_S)
-        assert is_held.wait(30), holder.result()
+        time.sleep(2)  # It becomes the oldest transaction, so that no other one can wound it.
+        txn.execute_many([(ADD, [0, account]) for account in range(20)])
+        holder = thread.submit(hold)
         yield "holds a lock on accounts"
         holder.result()
 
