@@ -62,7 +62,8 @@ def matcher(driver: Driver, which: str, search: Search) -> Callable[[Record], bo
         raise BadRequest(f"a search term has at most {SEARCH_CHARACTERS} characters")
     table = driver.catalog.table(search.table)
     if table is None and (search.table or search.key):
-        raise BadRequest(f"there is no table {search.table!r}" if search.table else "a search by key needs a table")
+        missing = f"there is no table {search.table!r}" if search.table else "a search by key needs a table"
+        raise BadRequest(missing, sqlstate="42P01")
     words, lock = search.statement.lower(), None if table is None else hash((table.id, _key(table, search.key)))
     return lambda record: (lock is None or lock in record.locks) and record.mentions(words)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from opentelemetry.sdk import environment_variables as opentelemetry_variables
 
 from nodes.runtime.config import METRICS
 from nodes.runtime.config import VARIABLES as NODE_VARIABLES
@@ -148,7 +149,8 @@ def _variables(compose: Compose) -> Iterator[str]:
         if "nodes" in service["command"]:
             wrong = variables ^ {*NODE_VARIABLES.values(), METRICS}
         else:
-            wrong = {each for each in variables if each.removesuffix("_FILE") not in front_variables()}
+            known = front_variables() | set(vars(opentelemetry_variables) if name == "web" else ())
+            wrong = {each for each in variables if each.removesuffix("_FILE") not in known}
         yield from (f"{name}: {each} is missing, or nobody reads it" for each in sorted(wrong))
 
 
