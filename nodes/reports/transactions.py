@@ -57,7 +57,7 @@ def rank(transaction: Transaction, which: str) -> Rank:
 def matcher(driver: Driver, which: str, search: Search) -> Callable[[Record], bool]:
     """Returns the test for records. Raises BadRequest for a search that no transaction can match."""
     if which == IN_DOUBT:
-        raise BadRequest("transactions in doubt cannot be searched: use another filter")
+        raise BadRequest("transactions in doubt cannot be searched: use another filter", sqlstate="22023")
     if max(len(search.statement), len(search.table), len(search.key)) > SEARCH_CHARACTERS:
         raise BadRequest(f"a search term has at most {SEARCH_CHARACTERS} characters")
     table = driver.catalog.table(search.table)
@@ -72,7 +72,8 @@ def _key(table: TableDef, text: str) -> bytes:
     types = [table.columns[number].type for number in table.primary_key]
     texts = next(csv.reader(check_text(text).splitlines(), skipinitialspace=True), [])
     if len(texts) > len(types):
-        raise BadRequest(f"the key has {len(texts)} values, and the primary key of {table.name} has {len(types)}")
+        words = f"the key has {len(texts)} values, and the primary key of {table.name} has {len(types)}"
+        raise BadRequest(words, sqlstate="22023")
     values = [from_text(value, kind) for value, kind in zip(texts, types, strict=False)]
     return keys.encode(types[: len(values)], values) if values else b""
 
