@@ -4,7 +4,7 @@
     python -m benchmarks.days record FOLDER [--days 4] [--minutes 28]
 
 `record` drives a real cluster with a daily load pattern in compressed time: a fraction of a second is stored as a
-minute. FOLDER becomes a home with that history. These are no real days.
+minute. FOLDER gets a database with that history. These are no real days.
 """
 
 from __future__ import annotations
@@ -103,13 +103,18 @@ def _request(client: Cluster, lot: float, source: int, target: int) -> None:
             client.query("SELECT balance FROM accounts WHERE id = $1", [source])
 
 
-def keep(folder: Path, minutes: list[series.Values]) -> None:
-    """Stores the minutes as the history of the home, ending now, and measures the baselines on it."""
+def prepare(folder: Path) -> None:
+    """Creates Django's database in a new folder."""
+    folder.mkdir(parents=True)
     os.environ.update(TXSTORE_HOME=str(folder), DJANGO_SETTINGS_MODULE="txstore.settings", DATABASE_URL="")
     django.setup()
+    call_command("migrate", verbosity=0)
+
+
+def keep(minutes: list[series.Values]) -> None:
+    """Stores the minutes as the history of the home, ending now, and measures the baselines on it."""
     from monitoring.history import store
 
-    call_command("migrate", verbosity=0)
     with django.db.transaction.atomic():
         for minute, values in enumerate(minutes, int(time.time()) // store.MINUTE - len(minutes)):
             store.write(store.MINUTE, minute * store.MINUTE, store.Period(values))
@@ -130,10 +135,11 @@ def main() -> None:
         return
     if wish.folder.exists():
         parser.error(f"{wish.folder} exists already; name a new folder")
-    with served(wish.folder.resolve()) as cluster, cluster.client() as client:
+    prepare(wish.folder.resolve())
+    with served(wish.folder.resolve() / "cluster") as cluster, cluster.client() as client:
         open_bank(client)
         minutes = record(client, wish.days * DAY, wish.minutes * 60 / (wish.days * DAY))
-    keep(wish.folder.resolve(), minutes)
+    keep(minutes)
 
 
 if __name__ == "__main__":

@@ -53,14 +53,19 @@ def cluster() -> dict[str, Any]:
     """The cluster page."""
     sight = collect.status()
     shown = picture(sight.last, sight.last["clock_ms"] if sight.last else 0)
-    values = series.values_of(recent.window(LOAD_S, collect.node_samples()))
+    load = load_of([node["name"] for node in shown["nodes"] if node["up"]])
     for node in shown["nodes"]:
-        node["load"] = _load(node["name"], values) if node["up"] else []
+        node["load"] = load.get(node["name"], [])
     return shown | {"verdict": verdict(health.verdict(sight)), "is_old": sight.status is None}
 
 
+def load_of(nodes: list[str]) -> dict[str, list[tuple[str, str]]]:
+    """Returns titles and texts of each node's latency, CPU and memory. Only a recent gateway has a latency."""
+    values = series.values_of(recent.window(LOAD_S, collect.node_samples())) if nodes else {}
+    return {node: _load(node, values) for node in nodes}
+
+
 def _load(node: str, values: series.Values) -> list[tuple[str, str]]:
-    """Returns the latency, CPU and memory of a node. A node that was no gateway lately has no latency."""
     names = [f"{chart}:{node}" for chart in ("p50", "p99", "cpu", "memory")]
     return [
         (series.chart_of(name).title, series.text_of(name, values[name]) if name in values else "no data")

@@ -117,6 +117,8 @@ def test_nodes_show_their_load_and_a_click_on_a_chart_opens_that_minute(window: 
     page = window.page
     for name, unit in (("Latency p50", "ms"), ("Latency p99", "ms"), ("CPU", "%"), ("Memory", "MiB")):
         expect(page.locator(".tx-nodes .tx-facts > div", has_text=name).filter(has_text=unit).first).to_be_visible()
+    window.open("/admin/cluster/nodes/")
+    expect(page.locator(".tx-nodes")).to_contain_text("MiB")
     window.open("/admin/history/?span=15m")
     expect(page.locator("#chart-aborts .u-legend")).to_contain_text("constraint")  # The worker has recorded this.
     chart = page.locator("#chart-cpu .u-over")

@@ -14,7 +14,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.views.decorators.http import require_http_methods, require_POST
 
-from monitoring.dashboard import STATUS_S
+from monitoring.dashboard import STATUS_S, load_of
 from monitoring.views import page, part, whole
 from nodes.errors import StoreError
 from nodes.ids import node_name
@@ -46,7 +46,10 @@ def _shown(reported: Status) -> dict[str, Any]:
 @page
 def nodes(request: HttpRequest) -> HttpResponse:
     try:
-        return whole(request, "txstore/nodes", "Nodes", {**_shown(_status()), "manage": MANAGE})
+        shown = _shown(_status())
+        load = load_of([each.name for each in shown["here"] if each.up])
+        cards = [(each, load.get(each.name, [])) for each in shown["here"]]
+        return whole(request, "txstore/nodes", "Nodes", {**shown, "cards": cards, "manage": MANAGE})
     except StoreError as error:
         return whole(request, "txstore/nodes", "Nodes", {"error": str(error)}, 503)
 
