@@ -48,14 +48,15 @@ def fill(nodes: int, days: float) -> None:
 
 
 def _load_s(window: Window, path: str) -> float:
-    """Returns the time from the request until the page and its charts are painted."""
+    """Returns the time from the request until the page and its visible charts are painted."""
     window.open(path)
+    window.page.wait_for_function("() => document.querySelector('.tx-chart canvas, .tx-table') !== null")
     painted = "new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))"
     return float(window.page.evaluate(painted)) / 1_000
 
 
 def main() -> int:
-    paths = [f"/admin/history/?span={span}" for span in ("15m", "1h", "6h", "1d", "7d", "14d")]
+    paths = [f"/admin/history/?span={span}" for span in ("15m", "1h", "3h", "1d", "7d", "14d")]
     paths.append(f"/admin/history/minute/?at={datetime.now(UTC) - timedelta(days=9):%Y-%m-%dT%H:%M}")
     with tempfile.TemporaryDirectory() as folder, served(Path(folder)) as cluster, chromium() as browser:
         web = WebServer(cluster)

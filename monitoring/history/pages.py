@@ -15,7 +15,7 @@ from monitoring.history.store import DAY, HOUR, MINUTE, STEP, TEN_MINUTES, Perio
 SPANS = {
     "15m": ("15 minutes", 15 * MINUTE),
     "1h": ("1 hour", HOUR),
-    "6h": ("6 hours", 6 * HOUR),
+    "3h": ("3 hours", 3 * HOUR),
     "1d": ("1 day", DAY),
     "7d": ("7 days", 7 * DAY),
     "14d": ("14 days", 14 * DAY),
@@ -70,18 +70,14 @@ def _chart(name: str, names: list[str], periods: dict[int, Period], marks: dict[
     lines = [
         {
             "label": series.label_of(each) or ("other tables" if chart.by == "table" else "all"),
-            "values": list(map(_short, map(series.column(each, values).get, periods))),
-            "lows": [_short(period.lows.get(each)) for period in periods.values()],
-            "highs": [_short(period.highs.get(each)) for period in periods.values()],
+            "values": list(map(series.column(each, values).get, periods)),
+            "lows": [period.lows.get(each) for period in periods.values()],
+            "highs": [period.highs.get(each) for period in periods.values()],
             "unusual": sorted(marks[each]),
         }
         for each in sorted(own[:MOST_LINES])
     ]
     return {"name": name, "title": chart.title, "unit": chart.unit, "lines": lines, "left_out": len(own) - len(lines)}
-
-
-def _short(value: float | None) -> float | None:
-    return None if value is None else float(f"{value:.4g}")
 
 
 def minute(at_s: int) -> dict[str, Any]:

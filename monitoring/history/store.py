@@ -33,10 +33,16 @@ def pack(content: Any) -> bytes:
 
 def write(width_s: int, start_s: int, period: Period) -> None:
     """Stores a period. It replaces one of the same time, as after the clock was set back."""
+    period = Period(*map(_rounded, msgspec.structs.astuple(period)))
     row = Rollup(width_s=width_s, start_s=start_s, data=pack(period))
     Rollup.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["width_s", "start_s"], update_fields=["data"]
     )
+
+
+def _rounded(values: Values) -> Values:
+    """Keeps four significant digits, which keeps the pages' JSON short."""
+    return {name: float(f"{value:.4g}") for name, value in values.items()}
 
 
 def read(width_s: int, since_s: int, until_s: int) -> dict[int, Period]:

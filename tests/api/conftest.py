@@ -103,9 +103,6 @@ class FakeCluster:
     def shards(self) -> Any:
         return self._answer("shards", None)
 
-    def metrics(self, timeout: float) -> list[Any]:
-        return []
-
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
         return self._answer("status", wide)
 

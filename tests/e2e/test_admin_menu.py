@@ -121,7 +121,9 @@ def test_nodes_show_their_load_and_a_click_on_a_chart_opens_that_minute(window: 
     expect(page.locator(".tx-nodes")).to_contain_text("MiB")
     window.open("/admin/history/?span=15m")
     expect(page.locator("#chart-aborts .u-legend")).to_contain_text("constraint")  # The worker has recorded this.
-    chart = page.locator("#chart-cpu .u-over")
+    page.locator("#chart-health").scroll_into_view_if_needed()
+    expect(page.locator("#chart-health canvas")).to_be_visible()
+    chart = page.locator("#chart-commits .u-over")
     chart.click(position={"x": chart.evaluate("chart => chart.clientWidth") - 1, "y": 20})
     page.wait_for_url("**/history/minute/?at=*")
     expect(page.locator(".tx-groups")).to_contain_text("leader")
@@ -145,3 +147,6 @@ def test_a_balance_changed_by_hand_leads_from_the_verdict_to_its_transaction(win
     window.shoot("invariant-broken")
     page.get_by_role("link", name=culprit).click()
     expect(page.locator(".tx-sql")).to_have_text(by_hand)
+    page.locator("#nav-sidebar-apps a", has_text="Alerts").click()
+    page.locator("#content a", has_text="total-balance").first.click()
+    expect(page.locator(f"#content a[href='{INVARIANTS}']").first).to_be_visible()

@@ -28,8 +28,8 @@
   // Shades the usual range of each visible line, and puts a dot on its unusual values.
   function annotate(plot, chart) {
     const pen = plot.ctx;
-    const x = (at) => plot.valToPos(data.times[at], "x", true);
-    const y = (value) => plot.valToPos(value, "y", true);
+    const x = (at) => Math.round(plot.valToPos(data.times[at], "x", true));
+    const y = (value) => Math.round(plot.valToPos(value, "y", true));
     pen.save();
     pen.beginPath();
     pen.rect(plot.bbox.left, plot.bbox.top, plot.bbox.width, plot.bbox.height + 4);
@@ -38,14 +38,12 @@
       if (!plot.series[number + 1].show) {
         return;
       }
-      const band = new Path2D();
+      pen.fillStyle = COLOURS[number] + "18";
       line.highs.slice(0, -1).forEach(function (high, at) {
         if (high !== null) {
-          band.rect(x(at), y(high), x(at + 1) - x(at), y(line.lows[at]) - y(high));
+          pen.fillRect(x(at), y(high), x(at + 1) - x(at), y(line.lows[at]) - y(high));
         }
       });
-      pen.fillStyle = COLOURS[number] + "18";
-      pen.fill(band);
       pen.fillStyle = themed("--tx-aborted")();
       for (const at of line.unusual.filter((at) => line.values[at] !== null)) {
         pen.beginPath();
@@ -108,9 +106,18 @@
     }
   }
 
+  // A chart is drawn when it comes near the window. Drawing all of them would delay the first ones.
+  const nearby = new IntersectionObserver(function (entries) {
+    for (const { target } of entries.filter((entry) => entry.isIntersecting)) {
+      nearby.unobserve(target);
+      drawChart(data.charts.find((chart) => target.id === "chart-" + chart.name));
+    }
+  }, { rootMargin: "300px" });
+
   function draw() {
     data = JSON.parse(document.getElementById("history-data").textContent);
-    data.charts.forEach(drawChart);
+    nearby.disconnect();
+    document.querySelectorAll(".tx-chart").forEach((place) => nearby.observe(place));
   }
 
   document.addEventListener("DOMContentLoaded", draw);
