@@ -1,4 +1,4 @@
-"""Every address that the web server has, with sample values for its parameters: for tests of all pages."""
+"""Lists every URL of the web server with sample parameters, for tests that visit all pages."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 SAMPLES = {"object_id": "1", "node": "2", "name": "s0", "id": "1", "group": "s0", "content_type_id": "3"}
-CATCH_ALL = "(?P<"  # addresses that are regular expressions lead to what no other address takes
+CATCH_ALL = "(?P<"  # routes that are regular expressions only catch unmatched URLs
 
 
 def addresses(samples: Mapping[str, str] = SAMPLES) -> list[str]:
-    """As a browser would ask for them; those that change something or end the session are left out."""
+    """Returns the sorted paths, except for catch-all routes and the logout."""
     from django.urls import get_resolver
 
     found = {f"/{path}" for path in _routes(get_resolver(), "", samples)}

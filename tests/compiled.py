@@ -1,7 +1,7 @@
-"""`pytest -p tests.compiled`: tests see the compiled copy of the nodes.
+"""`pytest -p tests.compiled` runs tests against the compiled copy of the nodes.
 
-Files are left out whose tests put something of their own in the place of what is machine code there, or that need the
-simulator, which does so too.
+Compiled code cannot be monkeypatched. Files that use monkeypatch are left out, and so are those that use the simulator,
+which also replaces functions.
 """
 
 from __future__ import annotations
@@ -21,6 +21,6 @@ def pytest_report_header() -> str:
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """None: pytest decides."""
+    """Returns True to ignore the file, or None to let pytest decide."""
     text = collection_path.read_text() if collection_path.suffix == ".py" else ""
     return True if "monkeypatch" in text or "tests.sim" in text else None

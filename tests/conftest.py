@@ -1,4 +1,4 @@
-"""What holds for every test."""
+"""Sets up signals, Hypothesis and the shared fixtures for all tests."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.skips import pytest_make_collect_report, pytest_runtest_makereport
 
 __all__ = ["postgres", "pytest_make_collect_report", "pytest_runtest_makereport"]
 
-compiled.leave_aside()  # the processes that tests start run the copy if there is one, as a user's do
+compiled.leave_aside()  # subprocesses still run the compiled copy if there is one, as they do for a user
 
-# A shell has what it starts in the background ignore these, and so would every program that a test starts and signals.
+# A shell makes background jobs ignore these signals, and the programs that tests start would inherit that.
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) == signal.SIG_IGN:
         signal.signal(number, usual)
 
-# A busy machine is no failure; a failure prints what replays it.
+# Hypothesis has no deadline, because the machine may be busy. A failure prints how to replay it.
 settings.register_profile("house", deadline=None, print_blob=True)
 settings.load_profile("house")

@@ -1,6 +1,6 @@
-"""A real PostgreSQL 15 for tests that compare with it: started once per session in a directory of its own.
+"""Runs a real PostgreSQL 15 for comparisons, once per session and in its own directory.
 
-It listens on a free port of 127.0.0.1 and ends by its own process id. As root it runs as the user postgres.
+The server listens on a free port of 127.0.0.1 and is stopped by its process id. Under root it runs as postgres.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Server:
         subprocess.run([*_as_user(), *map(str, initdb)], check=True, stdout=subprocess.DEVNULL, cwd=self.home)
 
     def start(self) -> None:
-        """Returns when it takes connections."""
+        """Returns once the server accepts connections."""
         self._process = subprocess.Popen(
             [*_as_user(), *map(str, self._command)],
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=self.home,
@@ -59,9 +59,9 @@ class Server:
         _wait(self._process)
 
     def kill(self) -> None:
-        """kill -9, of the server and all that it has started."""
-        assert self._process is not None, "it was started"
-        self._process.send_signal(signal.SIGSTOP)  # so that it starts no more while they are counted
+        """Sends SIGKILL to the server and all its children."""
+        assert self._process is not None, "the server was not started"
+        self._process.send_signal(signal.SIGSTOP)  # prevents new children while they are being listed
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
         self._process.kill()
         for child in children:
@@ -71,7 +71,7 @@ class Server:
 
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:
-            self._process.send_signal(signal.SIGINT)  # a fast shutdown, whoever is still connected
+            self._process.send_signal(signal.SIGINT)  # a fast shutdown does not wait for clients
             self._process.communicate(timeout=STOP_SECONDS)
 
     def end(self) -> None:
@@ -80,8 +80,8 @@ class Server:
 
 
 def _wait(process: subprocess.Popen[str]) -> None:
-    """Until the server says that it is ready; it says little else, so that nobody has to read on."""
-    assert process.stdout is not None, "its output is a pipe"
+    """Waits until the server logs that it is ready. It logs so little afterwards that the pipe needs no reader."""
+    assert process.stdout is not None, "the output must be a pipe"
     said = []
     for line in process.stdout:
         said.append(line)
@@ -92,7 +92,7 @@ def _wait(process: subprocess.Popen[str]) -> None:
 
 @contextmanager
 def server(*settings: str) -> Iterator[str]:
-    """A running server's connection string. Ended and deleted afterwards."""
+    """Starts a server and yields its connection string, then stops and deletes it."""
     started = Server(*settings)
     try:
         started.start()
@@ -103,6 +103,6 @@ def server(*settings: str) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[str]:
-    """The connection string of a PostgreSQL that is made for speed, not for keeping anything."""
+    """Yields the connection string of a PostgreSQL that is tuned for speed and is not durable."""
     with server("fsync=off", "synchronous_commit=off", "full_page_writes=off", "shared_buffers=16MB") as address:
         yield address

@@ -1,4 +1,4 @@
-"""A real HTTP server that takes what is POSTed to it, or does not, as the test wants."""
+"""A real HTTP server that records POST requests and answers with the statuses that the test sets."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 
 class Receiver:
-    """Answers with the next of `statuses`, then with 204; keeps what it was sent, with its content type."""
+    """Answers with each of `statuses` in turn, then with 204. `got` holds each body with its content type."""
 
     def __init__(self) -> None:
         self.statuses: list[int] = []
@@ -36,7 +36,7 @@ class Receiver:
 
 @contextmanager
 def receiving() -> Iterator[Receiver]:
-    """A receiver that listens on a free port of 127.0.0.1."""
+    """Runs a receiver on a free port of 127.0.0.1."""
     found = Receiver()
     thread = threading.Thread(target=found.server.serve_forever)
     thread.start()

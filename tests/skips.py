@@ -15,7 +15,7 @@ FILE_NAME = "skips.toml"
 
 
 def listed_skips(config: pytest.Config) -> dict[str, str]:
-    """Node id -> reason, from the tests folder of this run."""
+    """Returns the reason for each node id in this run's skips.toml."""
     for folder in (config.rootpath / "tests", config.rootpath):
         if (folder / FILE_NAME).exists():
             return {str(k): str(v) for k, v in tomllib.loads((folder / FILE_NAME).read_text())["skips"].items()}
@@ -23,7 +23,7 @@ def listed_skips(config: pytest.Config) -> dict[str, str]:
 
 
 def is_listed(node_id: str, listed: dict[str, str]) -> bool:
-    """Is the test, or the test without its parameters, in the list with a reason?"""
+    """Returns whether the test is listed with a reason, with or without its parameters."""
     return any(listed.get(name, "").strip() for name in (node_id, node_id.partition("[")[0]))
 
 

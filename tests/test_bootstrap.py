@@ -1,4 +1,4 @@
-"""What is missing is named with the line that brings it, before anything is changed."""
+"""Before it changes anything, the bootstrap script names each missing program and the command that installs it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GOOD = "exit 0"
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """A checkout, and beside it a folder with the only programs that the script finds."""
+    """Creates a checkout, and a folder with the only programs that the script can find."""
     shutil.copytree(ROOT / "txstore", tmp_path / "checkout" / "txstore", ignore=shutil.ignore_patterns("*.py"))
     (tmp_path / "bin").mkdir()
     (tmp_path / "system").mkdir()
@@ -53,7 +53,7 @@ def run(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
         (WITHOUT_VENV, "apt-get install python3-venv"),
     ],
 )
-def test_a_python_that_will_not_do_is_named_and_nothing_is_made(project, command, python, line):
+def test_an_unsuitable_python_is_reported_and_nothing_is_created(project, command, python, line):
     if python:
         fake(project, "python3", python)
     result = run(project, command)
@@ -69,26 +69,26 @@ def test_a_newer_python_beside_an_old_one_is_found(project):
 
 
 def named_by(python: str) -> str:
-    """What makes a virtual environment says which it is."""
+    """Returns the script of a fake Python that prints `python` as its version."""
     return f'case "$1" in -V) echo {python} ;; -m) exit 1 ;; esac'
 
 
 @pytest.mark.parametrize(
     ("system", "taken"), [("", "system"), (TOO_OLD, "path"), (WITHOUT_VENV, "path"), (None, "path")]
 )
-def test_the_systems_python_is_taken_if_it_will_do(project, system, taken):
+def test_the_system_python_is_preferred_if_it_is_suitable(project, system, taken):
     if system is not None:
         fake(project, "python3", f"{system}\n{named_by('system')}", "system")
     fake(project, "python3", named_by("path"))
     assert f"Making .venv with {taken}\n" in run(project, "venv").stdout
 
 
-def test_packages_that_are_there_need_nobody(project):
+def test_installed_packages_need_no_action(project):
     fake(project, "dpkg-query", "printf 'install ok installed'")
     assert run(project, "packages", "strace", "postgresql-15").returncode == 0
 
 
-def test_who_is_not_root_is_told_what_is_missing(project):
+def test_a_user_without_root_gets_the_install_command(project):
     fake(project, "dpkg-query", """case "$3" in strace) printf 'install ok installed' ;; *) exit 1 ;; esac""")
     fake(project, "apt-get", f"touch {project}/called")
     fake(project, "id", "echo 1000")
@@ -98,7 +98,7 @@ def test_who_is_not_root_is_told_what_is_missing(project):
     assert not (project / "called").exists()
 
 
-def test_a_system_without_apt_is_told_too(project):
+def test_a_system_without_apt_gets_the_list_of_missing_packages(project):
     result = run(project, "packages", "strace")
     assert result.returncode == 2
     assert "strace" in result.stderr

@@ -1,4 +1,4 @@
-"""Django's own database at the start of a program: is it migrated, and who waits for it."""
+"""A starting program waits until Django's database is migrated."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def test_a_migrated_database_is_ready_at_once():
     assert database._unready() == ""
 
 
-def test_every_migration_that_is_missing_is_waited_for():
+def test_a_missing_migration_makes_the_database_unready():
     recorder = MigrationRecorder.Migration.objects
     recorder.filter(app="monitoring").delete()
     assert "the first ('monitoring', '0001_initial')" in database._unready()
 
 
-def test_who_waits_says_so_once_and_goes_on_when_it_is_there(monkeypatch, caplog):
+def test_each_reason_for_waiting_is_logged_once(monkeypatch, caplog):
     answers = ["no such table", "no such table", "2 migrations are to be applied", ""]
     monkeypatch.setattr(database, "_unready", lambda: answers.pop(0))
     monkeypatch.setattr(database, "POLL_S", 0.0)
@@ -32,7 +32,7 @@ def test_who_waits_says_so_once_and_goes_on_when_it_is_there(monkeypatch, caplog
     ]
 
 
-def test_a_database_that_does_not_answer_is_waited_for(monkeypatch):
+def test_an_unreachable_database_is_unready(monkeypatch):
     def fail(_: object) -> None:
         raise OperationalError("connection refused\n")
 

@@ -1,4 +1,4 @@
-"""Which waits are a deadlock between databases, and who ends it."""
+"""Tests which waits form a deadlock across databases, and which transaction is the victim."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE_ONLY_WAITS_FOR_IT = ("left", OLD, YOUNG), ("right", YOUNG, OLD), ("right", Y
     ("found", "victim"),
     [
         ([("left", OLD, YOUNG), ("right", YOUNG, OLD)], YOUNG),
-        ([("left", OLD, YOUNG), ("left", YOUNG, OLD)], ""),  # one database sees it itself
+        ([("left", OLD, YOUNG), ("left", YOUNG, OLD)], ""),  # the database detects this one itself
         ([("left", OLD, YOUNG), ("right", YOUNG, YOUNGEST)], ""),
         ([("left", OLD, YOUNG), ("right", YOUNG, YOUNGEST), ("third", YOUNGEST, OLD)], YOUNGEST),
         (BY_WAY_OF_A_PLAIN_SESSION, YOUNG),
@@ -32,7 +32,9 @@ ONE_ONLY_WAITS_FOR_IT = ("left", OLD, YOUNG), ("right", YOUNG, OLD), ("right", Y
         (ONE_ONLY_WAITS_FOR_IT, YOUNG),
     ],
 )
-def test_the_youngest_in_a_wide_circle_ends(found: Sequence[tuple[str, str, str]], victim: str) -> None:
+def test_the_youngest_transaction_in_a_cycle_across_databases_is_the_victim(
+    found: Sequence[tuple[str, str, str]], victim: str
+) -> None:
     ended = [label for label in (OLD, YOUNG, YOUNGEST) if circle_of(label, waits(*found))]
     assert ended == ([victim] if victim else [])
     if victim:

@@ -1,4 +1,4 @@
-"""What the demo decides: its proof, its figures, and which process it may kill."""
+"""Tests the demo's proof, its figures, and its choice of a process to kill."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def broken(claims: list[Claim]) -> list[int]:
     return [place for place, claim in enumerate(claims) if not claim.holds]
 
 
-def test_books_that_agree_with_what_was_told_prove_it() -> None:
+def test_books_that_match_the_receipts_satisfy_every_claim() -> None:
     assert broken(judge(Books(BALANCES, MOVED, 1), ACCOUNTS, [told(each) for each in MOVED], 0)) == []
 
 
@@ -53,7 +53,7 @@ def test_books_that_agree_with_what_was_told_prove_it() -> None:
     ids=["money appears", "an account is gone", "balances disagree", "acknowledged and lost", "not as asked",
          "refused and there", "nobody asked", "no fate"],
 )  # fmt: skip
-def test_each_thing_that_is_wrong_breaks_its_claim(
+def test_each_discrepancy_breaks_its_claim(
     balances: dict[int, int], ledger: list[Transfer], answers: list[Receipt], claims: list[int]
 ) -> None:
     assert broken(judge(Books(balances, ledger, 1), ACCOUNTS, answers, 0)) == claims
@@ -65,7 +65,7 @@ def test_windows_cover_every_number_once() -> None:
 
 
 def run_of(rates: list[int]) -> Gauge:
-    """So many transfers a second, evenly, from second 100 on."""
+    """Returns a gauge with `rates[i]` evenly spaced transfers in second 100 + i."""
     gauge = Gauge(100.0)
     for second, rate in enumerate(rates):
         ends = [100.0 + second + place / rate for place in range(rate)]
@@ -81,14 +81,14 @@ def test_the_dip_after_a_kill_is_measured() -> None:
     assert "3 s after the kill it was back at 80%" in str(dip)
 
 
-def test_a_kill_that_nobody_noticed_and_one_that_was_the_end_are_told() -> None:
+def test_the_report_covers_a_kill_without_a_dip_and_one_without_recovery() -> None:
     assert "no second was below" in str(run_of([100] * 10).dip(105.0, 110.0))
     lasting = run_of([100] * 5 + [0, 0, 0]).dip(105.0, 108.0)
     assert "was not reached again" in str(lasting)
     assert 2.9 < lasting.gap_s <= 3.0
 
 
-def test_what_did_not_commit_is_counted_apart() -> None:
+def test_refused_and_unknown_transfers_are_counted_separately() -> None:
     gauge = Gauge(0.0)
     gauge.add([told(MOVED[0], DID_NOT_HAPPEN, code="conflict"), told(MOVED[0], UNKNOWN), told(MOVED[0])])
     assert (gauge.committed, dict(gauge.refused), gauge.unknown) == (1, {"conflict": 1}, 1)
@@ -129,7 +129,7 @@ def write_pid(home: Home, node: int, pid: int) -> None:
     (home.node_folder(node) / "pid").write_text(f"{pid}\n")
 
 
-def test_the_victim_is_the_node_of_the_running_up_that_leads_most(home: Home, sleeper) -> None:
+def test_the_victim_is_the_child_of_up_that_leads_the_most_groups(home: Home, sleeper) -> None:
     with up.lock(home):
         nodes = {node: sleeper("--config", str(home.node_config(node))) for node in (1, 2, 3)}
         for node, process in nodes.items():
@@ -149,7 +149,7 @@ def test_a_process_that_is_not_the_node_is_never_killed(home: Home, sleeper) -> 
             victim.find(home, STATUS)
 
 
-def test_nothing_is_killed_where_nobody_would_start_it_again(home: Home) -> None:
+def test_no_node_is_killed_unless_it_will_be_restarted(home: Home) -> None:
     with pytest.raises(NoVictim, match="no `make up` runs"):
         victim.find(home, STATUS)
     program = "import sys; from txstore.machine import up; lock = up.lock(up.Home(sys.argv[1]));"
@@ -165,7 +165,7 @@ def test_nothing_is_killed_where_nobody_would_start_it_again(home: Home) -> None
         holder.communicate()
 
 
-def test_nothing_is_killed_that_the_rest_cannot_spare(tmp_path: Path, home: Home) -> None:
+def test_no_node_is_killed_if_the_cluster_cannot_spare_it(tmp_path: Path, home: Home) -> None:
     single = Home(tmp_path / "single")
     single.create(Shape(replicas=1), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
     with up.lock(single), pytest.raises(NoVictim, match="1 of the 3 replicas"):

@@ -1,4 +1,4 @@
-"""The documents name what the code has."""
+"""The documentation agrees with the code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DOCS = ROOT / "docs"
 
 
 def headings(document: str) -> set[str]:
-    """The words of every heading below the title."""
+    """Returns the text of every heading below the title."""
     return set(re.findall(r"^##+ (.+)$", (DOCS / document).read_text(), re.MULTILINE))
 
 
@@ -31,13 +31,13 @@ def test_each_error_code_of_the_store_has_its_heading() -> None:
     assert {cls.code for cls in store_error_classes()} <= headings("errors.md")
 
 
-def test_each_error_code_of_the_api_has_its_heading_and_no_other_has_one() -> None:
+def test_the_error_headings_match_the_codes_of_the_api() -> None:
     from txstore.api.errors import TABLE
 
     assert set(TABLE) == headings("errors.md")
 
 
-def test_each_step_of_a_transaction_and_each_kind_of_change_has_its_words() -> None:
+def test_each_transaction_step_and_each_kind_of_change_is_documented() -> None:
     rows = set(re.findall(r"^\| `([a-z ]+)` \|", (DOCS / "admin.md").read_text(), re.MULTILINE))
     assert set(steps.DETAILS) == rows
     kinds = {value for name, value in vars(activity).items() if name.isupper() and isinstance(value, str)}
@@ -45,23 +45,23 @@ def test_each_step_of_a_transaction_and_each_kind_of_change_has_its_words() -> N
     assert set(re.findall(r"`([a-z ]+)`", told)) == kinds
 
 
-def test_each_error_stands_in_the_table_with_its_status_and_class() -> None:
+def test_the_error_table_has_the_status_and_class_of_each_error() -> None:
     text = (DOCS / "errors.md").read_text()
     for cls in store_error_classes():
         assert f"| [{cls.code}](#{cls.code}) | {cls.status} | `{cls.__name__}` |" in text
 
 
 def sections(document: str) -> dict[str, str]:
-    """Heading of the third level -> the text below it."""
+    """Maps each third-level heading to the text below it."""
     parts = re.split(r"^### (.+)$", (DOCS / document).read_text(), flags=re.MULTILINE)
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
-def test_each_check_has_its_heading_and_no_other_has_one() -> None:
+def test_the_monitoring_headings_match_the_checks() -> None:
     assert set(sections("monitoring.md")) == set(TITLES)
 
 
-def test_each_threshold_of_a_check_has_its_row_with_its_default_and_no_other_has_one() -> None:
+def test_the_documented_thresholds_match_the_defaults_of_the_checks() -> None:
     for name, text in sections("monitoring.md").items():
         rows = dict(re.findall(r"^\| `(\w+)` \| ([\d.]+) \|", text, re.MULTILINE))
         thresholds = CHECKS[name]().thresholds() if name in CHECKS else {}
@@ -84,15 +84,15 @@ def test_each_variable_of_the_front_has_its_row() -> None:
     assert variables <= rows
 
 
-def test_each_python_file_that_is_named_is_there() -> None:
-    """By its whole path, or by the end of it."""
+def test_each_python_file_that_a_page_names_exists() -> None:
+    """A page may give the whole path or only its end."""
     files = [f"/{path.relative_to(ROOT)}" for path in source_files()]
     for page in (ROOT / "README.md", *DOCS.rglob("*.md")):
         named = set(re.findall(r"`((?:\w+/)*\w+\.py)`", page.read_text()))
         assert [name for name in sorted(named) if not any(file.endswith(f"/{name}") for file in files)] == [], page.name
 
 
-def test_the_bounds_that_the_pages_name_are_those_of_the_code() -> None:
+def test_the_documented_limits_match_the_code() -> None:
     from django.conf import settings
 
     from txstore.api.endpoints import tokens

@@ -1,4 +1,4 @@
-"""Database, broker and webhook, as the environment names them; nothing is opened here."""
+"""Tests how the environment configures the database, the broker and the webhook."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ def database(home: Home, url: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("variables", [{}, {"DATABASE_URL": "", "TXSTORE_BROKER_URL": "", "TXSTORE_NOTIFY_URL": ""}])
-def test_without_a_variable_everything_lies_in_the_home(home, variables):
+def test_the_database_and_the_broker_are_in_the_home_by_default(home, variables):
     assert environment.database(variables, home)["NAME"] == home.database_file
     broker = environment.broker(variables, home)
     assert broker["transport_options"]["data_folder_in"] == str(home.broker / "queue")
     assert environment.notify_url(variables) == ""
 
 
-def test_several_processes_may_write_the_file_of_sqlite(home):
+def test_several_processes_can_write_to_the_sqlite_file(home):
     options = environment.database({}, home)["OPTIONS"]
     assert options["transaction_mode"] == "IMMEDIATE"
     assert options["timeout"] >= 20
 
 
-def test_a_database_url_is_taken_apart(home):
+def test_a_database_url_is_parsed(home):
     found = database(home, "postgres://django:p%40ss@db.example:5433/front?sslmode=require")
     assert found["ENGINE"] == "django.db.backends.postgresql"
     assert [found[key] for key in ("USER", "PASSWORD", "HOST", "PORT", "NAME")] == [
@@ -70,13 +70,13 @@ def test_the_pool_is_optional(home):
         ("postgres://h/d?pool=true&conn_max_age=60", "pool and conn_max_age"),
     ],
 )
-def test_a_database_url_that_does_not_fit_is_refused_in_words(home, url, words):
+def test_an_invalid_database_url_is_refused_without_showing_its_password(home, url, words):
     with pytest.raises(ImproperlyConfigured, match=f"DATABASE_URL.*{words}|{words}") as refused:
         database(home, url)
     assert SECRET not in str(refused.value)
 
 
-def test_redis_is_one_setting(home):
+def test_one_variable_selects_redis_as_the_broker(home):
     assert environment.broker({"TXSTORE_BROKER_URL": "redis://h:6379/1"}, home)["url"] == "redis://h:6379/1"
 
 
@@ -104,7 +104,7 @@ def test_an_address_that_cannot_be_posted_to_is_refused(url):
         {"TXSTORE_NOTIFY_URL": "mailto:somebody"},
     ],
 )
-def test_up_refuses_with_2_and_one_message_and_changes_nothing(home, wrong):
+def test_up_exits_with_2_and_one_message_and_changes_nothing(home, wrong):
     command = [sys.executable, str(PROJECT / "manage.py"), "up"]
     variables = {**os.environ, "TXSTORE_HOME": str(home.path), "TXSTORE_WEB_PORT": "18999", **wrong}
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60, check=False)
@@ -121,6 +121,6 @@ def test_addresses_of_nodes_are_names_or_numbers_with_a_port():
 
 
 @pytest.mark.parametrize("address", ["n1", ":7101", "n1:", "n1:port", "n1:0", "n1:65536"])
-def test_an_address_that_is_none_is_refused_and_named(address):
+def test_a_malformed_node_address_is_refused(address):
     with pytest.raises(ImproperlyConfigured, match="TXSTORE_NODES_AT"):
         environment.refuse_addresses(["n1:7101", address])

@@ -1,4 +1,4 @@
-"""The broker in a folder: no half message is ever taken, and the folder stays small."""
+"""The folder broker never delivers a partial message, and keeps its folder small."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def connection(folder: Path, **options: float) -> Connection:
-    """kombu knows of declared queues by name, once for the whole process: so each test names its own."""
+    """Each test needs its own queue name, because kombu caches declared queues for the whole process."""
     folders = {"data_folder_in": "queue", "data_folder_out": "queue", "control_folder": "control"}
     options |= {name: str(folder / value) for name, value in folders.items()}
     return Connection("filesystem://localhost", transport=folder_broker.Transport, transport_options=options)
@@ -51,8 +51,8 @@ def test_messages_come_in_the_order_they_were_put(folder):
             queue.get(block=False)
 
 
-def test_a_reader_that_never_rests_takes_every_message_whole(folder):
-    """With kombu's own transport some are lost: a reader sees a file before it is written."""
+def test_a_constantly_polling_reader_gets_every_message_whole(folder):
+    """kombu's own transport loses some, because a reader can see a file before it is written."""
     count, taken = 2_000, []
     with connection(folder, polling_interval=0.001) as broker, broker.SimpleQueue("whole") as queue:
         writer = subprocess.Popen([sys.executable, "-c", WRITER, str(folder), str(count)], cwd=PROJECT)
@@ -72,13 +72,13 @@ DAMAGED = {
     "empty": lambda text: "",
     "cut": lambda text: text[:-20],
     "without its checksum": lambda text: text.partition("\n")[2],
-    "another text": lambda text: text.replace("utf-8", "utf-9"),  # with this one Celery's worker would end
+    "another text": lambda text: text.replace("utf-8", "utf-9"),  # this would make Celery's worker exit
     "other bytes": lambda text: f"\udcff{text}",
 }
 
 
 @pytest.mark.parametrize("damage", DAMAGED.values(), ids=DAMAGED.keys())
-def test_a_damaged_message_is_set_aside_and_told_and_the_next_one_comes(folder, damage, caplog):
+def test_a_damaged_message_is_set_aside_and_logged_and_the_next_is_delivered(folder, damage, caplog):
     with connection(folder) as broker, broker.SimpleQueue(uuid4().hex) as queue:
         queue.put("to be damaged")
         (file,) = (folder / "queue").iterdir()
@@ -92,7 +92,7 @@ def test_a_damaged_message_is_set_aside_and_told_and_the_next_one_comes(folder, 
 
 
 @pytest.mark.parametrize("text", ["", "[[", "null"])
-def test_a_damaged_list_of_queues_is_made_anew(folder, text, caplog):
+def test_a_damaged_list_of_queues_is_rebuilt(folder, text, caplog):
     name = uuid4().hex
     table = folder / "control" / f"{name}.exchange"
     table.write_text(text)
@@ -104,8 +104,8 @@ def test_a_damaged_list_of_queues_is_made_anew(folder, text, caplog):
     assert caplog.text.count(f"{name}.exchange.damaged is damaged") == 2
 
 
-def test_a_message_is_on_the_disk_before_it_has_its_name(folder, monkeypatch):
-    """So a power loss cannot leave an empty one; the name is on the disk when the program goes on."""
+def test_a_message_is_synced_before_it_is_renamed(folder, monkeypatch):
+    """A power loss therefore cannot leave an empty message. The folder is synced before `put` returns."""
     calls = []
     fsync, rename = os.fsync, Path.rename
 
@@ -121,7 +121,7 @@ def test_a_message_is_on_the_disk_before_it_has_its_name(folder, monkeypatch):
         assert calls == ["file", "name", "folder"]
 
 
-def test_while_nobody_takes_messages_the_oldest_go(folder, monkeypatch):
+def test_the_oldest_messages_are_dropped_when_the_queue_is_full(folder, monkeypatch):
     monkeypatch.setattr(folder_broker, "MESSAGES_MAX", 10)
     with connection(folder) as broker, broker.SimpleQueue("bounded") as queue:
         (folder / "queue" / "000000000000001_left-over.bounded.msg.part").touch()

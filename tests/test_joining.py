@@ -1,4 +1,4 @@
-"""A node that joins the cluster of a home: what it is written, what is refused, whom the web tier dials then."""
+"""Tests a node that joins a home's cluster: its configuration, invalid input, and the addresses that clients dial."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What would have taken the place of this process."""
+    """Records the calls to `os.execve` instead of replacing this process."""
     found: list[Any] = []
     monkeypatch.setattr(os, "execve", lambda path, command, environment: found.append((path, command)))
     return found
@@ -52,7 +52,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 def node(*arguments: str) -> str:
     said, before = io.StringIO(), (_umask(), dict(os.environ))
     call_command("node", *arguments, stdout=said)
-    assert (_umask(), dict(os.environ)) == before, "a process that goes on has its mask and environment back"
+    assert (_umask(), dict(os.environ)) == before, "the command did not restore the umask and the environment"
     return said.getvalue()
 
 
@@ -66,7 +66,7 @@ def config(home: Home, number: int) -> dict[str, Any]:
     return tomllib.loads(home.node_config(number).read_text())
 
 
-def test_a_node_that_joins_knows_the_founders_and_who_joined_before_it(home: Home) -> None:
+def test_a_joining_node_knows_the_founders_and_earlier_joiners(home: Home) -> None:
     home.create_joining(4, "127.0.0.1:7104")
     home.create_joining(6, "127.0.0.1:7106")
     written = config(home, 6)
@@ -79,7 +79,7 @@ def test_a_node_that_joins_knows_the_founders_and_who_joined_before_it(home: Hom
     assert config(home, 6) == {**written, "nodes": {str(number): address for number, address in moved.items()}}
 
 
-def test_up_starts_who_joined_and_leaves_out_who_was_removed(home: Home) -> None:
+def test_up_starts_joined_nodes_and_skips_removed_nodes(home: Home) -> None:
     home.create_joining(4, "127.0.0.1:7104")
     home.create_joining(5, "127.0.0.1:7105")
     (home.node_folder(4) / "data" / "removed").touch()
@@ -89,7 +89,7 @@ def test_up_starts_who_joined_and_leaves_out_who_was_removed(home: Home) -> None
     assert home.node_addresses() == ["127.0.0.1:7101", "127.0.0.1:7103", "127.0.0.1:7105"]
 
 
-def test_the_folder_of_a_removed_node_may_be_deleted_the_first_founders_too(home: Home) -> None:
+def test_the_folder_of_any_removed_node_may_be_deleted(home: Home) -> None:
     home.create_joining(5, "127.0.0.1:7105")
     for removed in (1, 5):
         (home.node_folder(removed) / "data" / "removed").touch()
@@ -107,13 +107,13 @@ def test_the_folder_of_a_removed_node_may_be_deleted_the_first_founders_too(home
     assert config(home, 6)["nodes"] == {str(number): address for number, address in FOUNDERS.items()}
 
 
-def test_a_founder_whose_folder_is_lost_is_started_for_nobody_removed_it(home: Home) -> None:
+def test_a_founder_that_lost_its_folder_is_still_started(home: Home) -> None:
     shutil.rmtree(home.node_folder(1))
     home.create(Shape(), FOUNDERS)
     assert [program.name for program in up.programs(home, up.options_from({}, home))][:3] == ["n1", "n2", "n3"]
 
 
-def test_founders_are_found_where_they_are_now_and_not_where_a_removed_one_knew_them(home: Home) -> None:
+def test_founder_addresses_do_not_come_from_the_config_of_a_removed_node(home: Home) -> None:
     (home.node_folder(1) / "data" / "removed").touch()
     home.create(Shape(), {number: f"127.0.0.1:{8100 + number}" for number in FOUNDERS})  # `up` with other ports
     assert home.node_addresses() == ["127.0.0.1:8102", "127.0.0.1:8103"]
@@ -122,7 +122,7 @@ def test_founders_are_found_where_they_are_now_and_not_where_a_removed_one_knew_
 @pytest.mark.parametrize(
     ("number", "words"), [(3, "is a founding node"), (256, "a number from 4 to 255"), (5, "numbers are not reused")]
 )
-def test_a_number_that_is_not_to_be_had_is_refused(home: Home, number: int, words: str) -> None:
+def test_an_unavailable_node_number_is_refused(home: Home, number: int, words: str) -> None:
     (home.node_folder(5) / "data").mkdir(parents=True)
     (home.node_folder(5) / "data" / "removed").touch()
     with pytest.raises(HomeError, match=words):
@@ -130,7 +130,7 @@ def test_a_number_that_is_not_to_be_had_is_refused(home: Home, number: int, word
     assert home.joining_nodes() == []
 
 
-def test_the_command_makes_the_node_runs_it_and_says_what_is_next(
+def test_the_command_creates_and_runs_the_node_and_prints_the_next_step(
     home: Home, cluster: FakeCluster, started: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (port,) = free_ports(1)
@@ -142,12 +142,10 @@ def test_the_command_makes_the_node_runs_it_and_says_what_is_next(
     assert started == [(sys.executable, [sys.executable, "-m", "nodes", "serve", *files])]
     assert config(home, 5)["listen"] == f"127.0.0.1:{port}"
     monkeypatch.setenv("TXSTORE_NODE_PORT", "7101")
-    assert f"127.0.0.1:{port}" in node("5")  # started again, it is where it was
+    assert f"127.0.0.1:{port}" in node("5")  # a restart keeps the port
 
 
-def test_a_member_is_said_to_be_one_and_stays_where_it_is_dialled(
-    home: Home, cluster: FakeCluster, started: list[Any]
-) -> None:
+def test_a_member_is_recognized_and_must_keep_its_port(home: Home, cluster: FakeCluster, started: list[Any]) -> None:
     (port,) = free_ports(1)
     cluster.answers["status"] = told = changing()
     with pytest.raises(CommandError, match=r"the others dial it at 127\.0\.0\.1:7104: leave --port out"):
@@ -167,7 +165,7 @@ def test_a_node_that_runs_is_not_started_again_and_its_process_is_named(home: Ho
     assert started == []
 
 
-def test_a_pid_file_names_the_process_while_it_runs_and_is_left_to_who_took_it_over(tmp_path: Path) -> None:
+def test_a_pid_file_is_removed_at_exit_unless_another_process_took_it_over(tmp_path: Path) -> None:
     file = tmp_path / "pid"
     with named_in(file):
         assert file.read_text() == f"{os.getpid()}\n"
@@ -177,7 +175,9 @@ def test_a_pid_file_names_the_process_while_it_runs_and_is_left_to_who_took_it_o
     assert file.read_text() == "4711\n"
 
 
-def test_a_cluster_that_does_not_answer_is_no_hindrance(home: Home, cluster: FakeCluster, started: list[Any]) -> None:
+def test_a_node_starts_even_if_the_cluster_does_not_answer(
+    home: Home, cluster: FakeCluster, started: list[Any]
+) -> None:
     cluster.answers["status"] = Unavailable("no node answers")
     assert "looks for the cluster, which does not answer now: no node answers" in node(
         "n4", "--port", str(*free_ports(1))
@@ -194,7 +194,7 @@ def test_a_cluster_that_does_not_answer_is_no_hindrance(home: Home, cluster: Fak
         (["n6"], "n6 was removed from this cluster"),
     ],
 )
-def test_wrong_use_is_refused_in_words(
+def test_invalid_arguments_are_refused_with_a_reason(
     home: Home, cluster: FakeCluster, started: list[Any], arguments: list[str], words: str
 ) -> None:
     cluster.answers["status"] = changing(gone=[3, 6])
@@ -217,7 +217,7 @@ def test_without_a_home_or_with_nodes_elsewhere_nothing_is_started(
     assert started == []
 
 
-def test_the_web_tier_dials_who_joined_and_no_more_who_was_removed(
+def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     home: Home, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.HOME = home

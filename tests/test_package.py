@@ -1,4 +1,4 @@
-"""What the installed package needs, and what it reads in the settings of another Django project."""
+"""Tests the package's dependencies, and the settings that it reads in another Django project."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_each_pin_of_the_product_fits_its_range_and_no_range_lacks_a_pin() -> No
 
 @pytest.fixture
 def foreign(settings: Any) -> Any:
-    """The settings of a project that is not this one."""
+    """Returns the settings of another Django project."""
     del settings.STORE_CLIENT
     settings.TXSTORE_NODES_AT, settings.TXSTORE_SECRET = "127.0.0.1:1,127.0.0.1:2", "secret"
     return settings
@@ -49,7 +49,7 @@ def test_a_setting_that_is_missing_is_named(foreign: Any, name: str) -> None:
     assert f"{name} is missing" in error.msg
 
 
-def test_addresses_of_another_form_are_named(foreign: Any) -> None:
+def test_a_malformed_address_is_named(foreign: Any) -> None:
     foreign.TXSTORE_NODES_AT = "127.0.0.1"
     (error,) = check_settings()
     assert "'127.0.0.1' is not host:port" in error.msg

@@ -1,4 +1,4 @@
-"""Beat when the wall clock is set: what it had worked out, and what its rows say, lies an hour ahead, or behind."""
+"""Celery beat keeps its schedule when the wall clock jumps an hour forward or back."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HOUR_S = 3_600
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The names of what beat has the worker do."""
+    """Records the names of the tasks that beat sends to the worker."""
     found: list[str] = []
     monkeypatch.setattr(Scheduler, "apply_entry", lambda self, entry, producer=None: found.append(entry.name))
     monkeypatch.setattr(Scheduler, "producer", None)
@@ -31,7 +31,7 @@ def tick(beat: Scheduler) -> None:
 
 
 @pytest.mark.parametrize("ahead_s", [HOUR_S, -HOUR_S])
-def test_when_the_clock_is_set_each_task_is_due_within_its_interval(
+def test_after_a_clock_jump_each_task_is_due_within_its_interval(
     sent: list[str], ahead_s: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     PeriodicTask.objects.update(last_run_at=timezone.now() - timedelta(days=2))
@@ -40,7 +40,7 @@ def test_when_the_clock_is_set_each_task_is_due_within_its_interval(
     tick(beat)
     assert set(sent) == set(PeriodicTask.objects.filter(enabled=True).values_list("name", flat=True))
     beat.sync()
-    # What was noted by the clock before it was set.
+    # Shift all recorded times, as if they had been taken before the jump.
     PeriodicTask.objects.update(last_run_at=timezone.now() + timedelta(seconds=ahead_s))
     for entry in beat.schedule.values():
         entry.last_run_at += timedelta(seconds=ahead_s)

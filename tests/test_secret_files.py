@@ -1,4 +1,4 @@
-"""A variable's value may lie in a file."""
+"""A variable's value can be read from a file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_the_value_is_the_text_of_the_file(tmp_path, name):
     assert with_files({name: "as it is", f"{name}_FILE": ""})[name] == "as it is"
 
 
-def test_a_file_that_is_not_there_and_two_values_are_refused(tmp_path):
+def test_a_missing_file_and_conflicting_values_are_refused(tmp_path):
     with pytest.raises(ImproperlyConfigured, match="DATABASE_URL_FILE cannot be read"):
         with_files({"DATABASE_URL_FILE": str(tmp_path / "nowhere")})
     (tmp_path / "value").write_text("x")

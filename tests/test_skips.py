@@ -32,7 +32,7 @@ def test_fails():
 
 @pytest.fixture
 def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch):
-    """Run one test file of a project of its own, which has the hooks of this one."""
+    """Returns a function that runs one test file in a separate project with this project's hooks."""
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
 
     def run_file(source: str, listed: str = "") -> pytest.RunResult:

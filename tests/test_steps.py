@@ -1,4 +1,4 @@
-"""What is being done is shown in one changing line on a terminal, and in plain lines in a log."""
+"""Progress is shown as one changing line on a terminal, and as plain lines in a log."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Clock:
 
 
 def run_through(out: io.StringIO) -> str:
-    """A step of 21 seconds with a detail each, a line in between, and another step."""
+    """Returns the output for a 21-second step with an update each second, a warning, and a second step."""
     clock = Clock()
     steps = Steps(out, clock)
     for second in range(22):
@@ -60,7 +60,7 @@ def test_a_terminal_shows_one_line_that_changes(monkeypatch: pytest.MonkeyPatch)
     assert "\x1b" not in run_through(Terminal())
 
 
-def test_progress_is_what_pip_says_and_what_is_there(tmp_path: Path) -> None:
+def test_progress_counts_downloaded_and_installed_packages(tmp_path: Path) -> None:
     requirements = tmp_path / "requirements.txt"
     requirements.write_text("# The product\na==1\nb==2  # for c\n")
     (tmp_path / "pip-1.dist-info").mkdir()

@@ -41,18 +41,18 @@ def test_no_test_sleeps_outside_e2e():
     assert complaints(lambda path: tidy.sleeps(path.read_text(), tidy.module_name(path)), tidy.source_files()) == []
 
 
-def test_nothing_unfinished_and_no_path_of_one_machine_is_left():
+def test_no_file_has_unfinished_markers_or_machine_specific_paths():
     others = [path for path in tidy.text_files() if path.name not in ("tidy.py", "test_tidy.py")]
     assert complaints(lambda path: tidy.unfinished(path.read_text()), others) == []
     assert complaints(lambda path: tidy.machine_paths(path.read_text()), others) == []
 
 
-def test_every_link_of_the_docs_leads_somewhere():
+def test_no_page_has_a_dead_link():
     pages = [path for path in tidy.text_files() if path.suffix == ".md"]
     assert complaints(lambda path: tidy.dead_links(path.read_text(), path), pages) == []
 
 
-def test_every_module_stands_on_a_floor():
+def test_every_module_belongs_to_a_floor():
     assert [path for path in tidy.source_files() if tidy.floor_of(tidy.module_name(path)) is None] == []
 
 
@@ -112,7 +112,7 @@ def test_a_sleep_is_found_but_not_in_e2e():
     assert tidy.sleeps("import time\ntime.sleep(1)", "tests.e2e.test_up") == []
 
 
-def test_what_is_left_over_is_found():
+def test_unfinished_markers_and_machine_paths_are_found():
     assert tidy.unfinished("# TODO: later") == ["TODO is left"]
     assert tidy.unfinished("a mastodon") == []
     assert tidy.machine_paths('open("/home/someone/x")') == ["a path of one machine: /home/someone"]

@@ -1,4 +1,4 @@
-"""Processes of one machine take turns."""
+"""The processes of one machine take turns at a periodic job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Turns:
     return Turns("look at the database", 60.0)
 
 
-def test_one_does_it_for_all(turns: Turns) -> None:
+def test_one_process_does_the_job_for_all(turns: Turns) -> None:
     assert turns.is_due()
     turns.done()
     assert not turns.is_due()
@@ -26,14 +26,14 @@ def test_one_does_it_for_all(turns: Turns) -> None:
 
 
 @pytest.mark.parametrize("off_s", [-61, 3_600])
-def test_it_is_due_again_after_a_while_and_whatever_a_clock_did(turns: Turns, tmp_path: Path, off_s: int) -> None:
+def test_a_job_is_due_again_after_its_interval_or_a_clock_jump(turns: Turns, tmp_path: Path, off_s: int) -> None:
     turns.done()
     (file,) = tmp_path.iterdir()
     os.utime(file, (time.time() + off_s, time.time() + off_s))
     assert turns.is_due()
 
 
-def test_a_file_that_leads_elsewhere_is_not_followed(turns: Turns, tmp_path: Path) -> None:
+def test_a_symlink_is_not_followed(turns: Turns, tmp_path: Path) -> None:
     turns.done()
     (file,) = tmp_path.iterdir()
     file.unlink()

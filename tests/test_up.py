@@ -1,4 +1,4 @@
-"""What `up` wants, refuses and writes; no process is started here."""
+"""Tests the options of `up`, its errors and the files that it writes. These tests start no process."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_the_defaults_are_three_nodes_six_shards_three_replicas(home):
     assert wish.addresses() == {1: "127.0.0.1:7101", 2: "127.0.0.1:7102", 3: "127.0.0.1:7103"}
 
 
-def test_never_leaves_nodes_down(home):
+def test_restart_never_leaves_dead_nodes_down(home):
     assert up.options_from({"TXSTORE_RESTART_S": "never"}, home).restart_s is None
     assert up.options_from({"TXSTORE_RESTART_S": "0.5"}, home).restart_s == 0.5
 
@@ -58,7 +58,7 @@ def test_never_leaves_nodes_down(home):
         ("TXSTORE_RESTART_S", "-1"),
     ],
 )
-def test_a_wrong_variable_is_named_and_nothing_is_made(home, name, text):
+def test_an_invalid_variable_is_named_and_nothing_is_created(home, name, text):
     with pytest.raises(HomeError, match=name):
         up.options_from({name: text}, home)
     assert not home.path.exists()
@@ -72,7 +72,7 @@ def test_a_home_keeps_its_shape(home):
             up.options_from({f"TXSTORE_{name}": text}, home)
 
 
-def test_a_new_home_has_secrets_that_nobody_else_reads_and_that_stay(home):
+def test_a_new_home_has_private_and_stable_secrets(home):
     made(home)
     files = [
         home.api_token_file, home.admin_password_file, home.django_secret_file,
@@ -87,7 +87,7 @@ def test_a_new_home_has_secrets_that_nobody_else_reads_and_that_stay(home):
     assert [file.read_text() for file in files] == before
 
 
-def test_a_home_from_the_time_of_the_only_secret_gets_the_others(home):
+def test_an_old_home_with_a_single_secret_gets_the_other_secrets(home):
     made(home)
     kept = home.cluster_secret()
     for role in ("node", "operator"):
@@ -112,12 +112,12 @@ def test_a_node_finds_itself_and_the_founders_in_its_configuration(home):
     assert home.node_addresses() == ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 
 
-def test_a_path_with_quotes_is_written_as_it_is(tmp_path):
+def test_a_path_with_quotes_is_escaped_correctly(tmp_path):
     home = made(Home(tmp_path / 'a "b" \\c'))
     assert tomllib.loads(home.node_config(1).read_text())["data"] == str(home.path / "nodes/n1/data")
 
 
-def test_a_directory_with_foreign_files_is_no_home(home):
+def test_a_directory_with_foreign_files_is_refused(home):
     home.refuse_foreign()
     home.path.mkdir()
     home.refuse_foreign()
@@ -126,12 +126,12 @@ def test_a_directory_with_foreign_files_is_no_home(home):
         home.refuse_foreign()
 
 
-def test_a_home_that_was_begun_is_taken_up_again(home):
+def test_a_partly_created_home_is_accepted(home):
     up.lock(home).close()
     home.refuse_foreign()
 
 
-def test_a_damaged_home_is_refused_in_words(home):
+def test_a_damaged_home_is_refused_with_the_name_of_the_file(home):
     made(home)
     for text in ("nodes = ", "nodes = 3", "format = 2\nnodes = 3"):
         home.shape_file.write_text(text)
@@ -160,12 +160,12 @@ def test_a_taken_port_is_named(home, monkeypatch):
                 up.refuse_ports(up.options_from({name: str(port)}, home))
 
 
-def test_a_port_asked_for_twice_is_named(home):
+def test_a_port_that_is_configured_twice_is_named(home):
     with pytest.raises(HomeError, match="7102 is configured twice"):
         up.refuse_ports(up.options_from({"TXSTORE_WEB_PORT": "7102"}, home))
 
 
-def test_the_welcome_is_said_once_and_can_be_pasted(home):
+def test_the_welcome_is_printed_once_with_a_command_to_paste(home):
     said = io.StringIO()
     missing = ["3 of 10 groups have a leader", "9 of 10 groups have a leader", "", ""]
     welcome = up.Welcome(home, up.options_from({}, home), lambda: missing.pop(0), Steps(said))
@@ -178,7 +178,7 @@ def test_the_welcome_is_said_once_and_can_be_pasted(home):
     assert str(home.admin_password_file) in text
 
 
-def test_what_is_missing_is_told_while_the_cluster_starts():
+def test_up_reports_what_it_waits_for_while_the_cluster_starts():
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         port = silent.getsockname()[1]
@@ -194,7 +194,7 @@ def test_what_is_missing_is_told_while_the_cluster_starts():
         (b"fail\tnot ready\nok\tnode_answers\nfail\tgroup_leader\n", "not every group has a leader yet"),
     ],
 )
-def test_what_is_missing_is_told_from_the_lines_of_readyz(lines, words):
+def test_up_reads_what_is_missing_from_readyz(lines, words):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(503)
@@ -213,7 +213,7 @@ def test_what_is_missing_is_told_from_the_lines_of_readyz(lines, words):
 
 @pytest.fixture
 def reset(home, monkeypatch):
-    """`manage.py reset` on the home, answered with a line."""
+    """Returns a function that runs `manage.py reset` and answers its prompt."""
     monkeypatch.setenv("TXSTORE_HOME", str(home.path))
 
     def run(answer: str) -> str:
@@ -234,7 +234,7 @@ def test_reset_deletes_the_home_after_a_yes(home, reset):
     assert not home.path.exists()
 
 
-def test_reset_touches_nothing_that_is_no_home_or_is_in_use(home, reset):
+def test_reset_deletes_neither_a_foreign_directory_nor_a_running_home(home, reset):
     home.path.mkdir()
     assert "There is no home" in reset("yes")
     made(home)
@@ -243,7 +243,7 @@ def test_reset_touches_nothing_that_is_no_home_or_is_in_use(home, reset):
     assert home.exists()
 
 
-def test_a_program_that_is_started_alone_is_told_of_its_nodes_and_secrets(tmp_path, monkeypatch):
+def test_a_standalone_program_gets_its_nodes_and_secrets_from_the_environment(tmp_path, monkeypatch):
     (tmp_path / "api-token").write_text("token\n")
     monkeypatch.setenv("TXSTORE_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("TXSTORE_SECRETS", str(tmp_path))
@@ -254,6 +254,6 @@ def test_a_program_that_is_started_alone_is_told_of_its_nodes_and_secrets(tmp_pa
 
 
 @pytest.mark.parametrize("name", up.FOR_LONE_PROGRAMS)
-def test_up_refuses_what_is_meant_for_programs_that_are_started_alone(home, name):
+def test_up_refuses_the_variables_for_standalone_programs(home, name):
     with pytest.raises(HomeError, match=name):
         up.options_from({name: "n1:7101"}, home)

@@ -1,7 +1,7 @@
-"""The house rules as data and functions; tests/test_tidy.py applies them to every file.
+"""The house rules as data and functions. tests/test_tidy.py applies them to every file.
 
-Each check takes text and gives the complaints about it, so that a test can show that it complains.
-*Left out*: what ruff and mypy see.
+Each check takes text and returns its complaints, so that a test can show that the check can fail. Rules that ruff and
+mypy enforce are not repeated here.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 FILE_LINES_MAX, FUNCTION_LINES_MAX = 400, 50
 
-# A module imports from its own floor or a lower one. The longest name that fits counts.
+# A module may import from its own floor (layer) or a lower one. The longest matching name applies.
 FLOORS = {
     "nodes.constants": 0,
     "nodes.ids": 0,
@@ -42,7 +42,7 @@ FLOORS = {
 # The packages of a running node. Clients and Django reach it over the network only.
 NODE = ("nodes.runtime", "nodes.gateway", "nodes.replicas", "nodes.network", "nodes.reports")
 INSIDE = ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", *NODE)
-# (who, what): who never imports what, whatever the floors say.
+# In each pair, the first package must never import the second, regardless of their floors.
 FORBIDDEN = [
     *(("nodes.client", package) for package in NODE),
     *((package, "nodes.client") for package in NODE),
@@ -54,7 +54,7 @@ FORBIDDEN = [
     *(("txstore", inside) for inside in INSIDE),
     *(("monitoring", inside) for inside in INSIDE),
 ]
-# (what, the only ones who may): asyncio is the shell's.
+# Each of these modules may only be imported by the listed packages. asyncio belongs to the I/O code.
 RESERVED = [
     (
         "asyncio",
@@ -73,20 +73,20 @@ RESERVED = [
     ("uvloop", ("nodes.runtime", "nodes.client.aio", "tests", "benchmarks")),
     ("pickle", ()),
 ]
-# Spelt in two parts, so that this file passes its own check.
+# The markers are split in two, so that this file passes its own check.
 UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X|HACK)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.$}])/(home|root|Users|work|mnt)/\w+")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 
 
 def source_files() -> list[Path]:
-    """Every Python file of the project."""
+    """Returns every Python file of the project."""
     folders = ("nodes", "txstore", "monitoring", "tests", "benchmarks", "docs")
     return [ROOT / "manage.py", *sorted(path for folder in folders for path in (ROOT / folder).rglob("*.py"))]
 
 
 def text_files() -> list[Path]:
-    """Every file that a person wrote."""
+    """Returns every hand-written file."""
     names = ("Makefile", "requirements.txt", "pyproject.toml", ".ci/run")
     kinds = ("*.md", "*.sh", "*.toml", "*.yaml", "*.yml", "*.html", "Dockerfile")
     folders = ("docs", "docker", "templates", "txstore", "monitoring", "nodes", "tests", "benchmarks")
@@ -95,7 +95,7 @@ def text_files() -> list[Path]:
 
 
 def module_name(path: Path) -> str:
-    """`nodes/core/quorum.py` -> `nodes.core.quorum`."""
+    """Turns `nodes/core/quorum.py` into `nodes.core.quorum`."""
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
@@ -105,7 +105,7 @@ def is_within(module: str, package: str) -> bool:
 
 
 def floor_of(module: str) -> int | None:
-    """The floor of one of our modules; None for anybody else's."""
+    """Returns the module's floor, or None if it is not part of this project."""
     names = [name for name in FLOORS if is_within(module, name)]
     return FLOORS[max(names, key=len)] if names else None
 
@@ -126,7 +126,7 @@ def long_functions(text: str) -> list[str]:
 
 
 def imported(text: str, module: str, is_package: bool = False) -> Iterator[str]:
-    """Full names of what is imported anywhere in the file, for types and inside functions too."""
+    """Yields the full name of every import, including those for type checking and inside functions."""
     package = module if is_package else module.rpartition(".")[0]
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import):
@@ -140,7 +140,7 @@ def imported(text: str, module: str, is_package: bool = False) -> Iterator[str]:
 
 
 def wrong_imports(text: str, module: str, is_package: bool = False) -> list[str]:
-    """What breaks the tables above."""
+    """Reports imports that break FLOORS, FORBIDDEN or RESERVED."""
     complaints = []
     own_floor = floor_of(module)
     for name in imported(text, module, is_package):
@@ -151,7 +151,7 @@ def wrong_imports(text: str, module: str, is_package: bool = False) -> list[str]
             f"{who} never imports {what}" for who, what in FORBIDDEN if is_within(module, who) and is_within(name, what)
         ]
         complaints += [
-            f"{what} is not for {module}"
+            f"{module} must not import {what}"
             for what, owners in RESERVED
             if is_within(name, what) and not any(is_within(module, owner) for owner in owners)
         ]
@@ -185,7 +185,7 @@ def product_imports() -> dict[Path, set[Path]]:
 
 
 def sleeps(text: str, module: str) -> list[str]:
-    """Tests that sleep: only the ones with real processes may."""
+    """Reports sleeps in tests. Only the end-to-end tests may sleep."""
     if not is_within(module, "tests") or is_within(module, "tests.e2e"):
         return []
     calls = (node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call))
@@ -201,7 +201,7 @@ def machine_paths(text: str) -> list[str]:
 
 
 def dead_links(text: str, page: Path) -> list[str]:
-    """Links from a page to files of the project that are not there; http links are not followed."""
+    """Reports links to missing files of the project. External links are not checked."""
     complaints = []
     for target in LINK.findall(text):
         file = target.partition("#")[0]

@@ -1,4 +1,4 @@
-"""The pages of the watch on a cluster that answers what the test tells it to."""
+"""Fixtures that run the monitoring pages against a cluster with scripted answers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOW_MS = 1_700_000_000_000
 
 
 class FakeCluster:
-    """Answers with what is in `answers`, raising what is an exception."""
+    """Returns or raises the values in `answers`."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, Any]] = []
@@ -46,7 +46,7 @@ class FakeCluster:
 
 
 def status(**changes: Any) -> dict[str, Any]:
-    """A wide status of three nodes and two groups, at NOW_MS."""
+    """Returns a wide status of three nodes and two groups at NOW_MS."""
     return {
         "node": 1,
         "clock_ms": NOW_MS,
@@ -71,7 +71,7 @@ def node(number: int, up: bool = True, since_ms: int = NOW_MS - 14_000) -> dict[
 
 
 def group(name: str, leader: int | None, epoch: int, **replicas: dict[str, Any]) -> dict[str, Any]:
-    """Replicas on n1..n3; `n2={"lag": 5}` changes one, `n2={}` takes it away."""
+    """Returns a group with replicas on n1 to n3. `n2={"lag": 5}` changes a replica, and `n2={}` removes it."""
     found = []
     for number in (1, 2, 3):
         changes = replicas.get(f"n{number}", {"lag": 0})

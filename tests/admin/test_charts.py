@@ -1,4 +1,4 @@
-"""From samples to places and words: nothing lies outside of its axis, nothing is left without words."""
+"""Tests how samples become the positions and labels of a chart."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from nodes.core.txn import steps
 from nodes.requests import Step
 
 
-def test_seconds_that_nobody_counted_are_zero_so_that_the_axis_has_no_gap() -> None:
+def test_missing_seconds_are_filled_with_zeros() -> None:
     seconds, *counted = charts.columns([[10, 1, 2, 3], [13, 4, 5, 6]])
     assert seconds == [10, 11, 12, 13]
     assert counted == [[1, 0, 0, 4], [3, 0, 0, 6], [2, 0, 0, 5]]
@@ -20,7 +20,7 @@ def test_only_the_last_seconds_are_shown() -> None:
     assert seconds == list(range(1_000 - charts.SHOWN_SECONDS + 1, 1_001))
 
 
-def test_no_seconds_make_an_empty_chart_and_rates_of_nothing() -> None:
+def test_no_samples_give_an_empty_chart_and_zero_rates() -> None:
     assert charts.columns([]) == [[], [], [], []]
     assert charts.rates([]) == (0, 0, 0)
 
@@ -43,7 +43,7 @@ def test_a_rate_is_the_average_of_the_last_seconds() -> None:
         (240_000_000, "4 min"),
     ],
 )
-def test_a_duration_is_told_in_the_unit_that_fits(us: int, text: str) -> None:
+def test_a_duration_is_shown_in_a_suitable_unit(us: int, text: str) -> None:
     assert charts.duration_text(us) == text
 
 
@@ -51,7 +51,7 @@ def test_a_duration_is_told_in_the_unit_that_fits(us: int, text: str) -> None:
     ("ms", "text"),
     [(-5, "0.0 s"), (400, "0.4 s"), (14_000, "14 s"), (180_000, "3 min"), (18_000_000, "5 h"), (400_000_000, "5 days")],
 )
-def test_an_age_is_told_in_the_unit_that_fits(ms: int, text: str) -> None:
+def test_an_age_is_shown_in_a_suitable_unit(ms: int, text: str) -> None:
     assert charts.age_text(ms) == text
 
 
@@ -75,22 +75,22 @@ def test_a_timeline_has_a_lane_for_each_group_and_node_in_order_of_their_first_s
     assert {one["phase"] for one in drawn["phases"]} == {charts.RUN, charts.LOG}
 
 
-def test_of_a_decision_only_the_first_application_stretches_the_timeline() -> None:
+def test_only_the_first_replica_to_apply_a_decision_extends_the_timeline() -> None:
     applied = [Step(at_us, node, "c1", "decision applied") for at_us, node in ((90_000, 3), (1_500, 1), (80_000, 2))]
     drawn = charts.timeline([Step(1_000, 1, "", "begun"), *applied, Step(2_000, 1, "", "answered")])
     assert drawn["total"] == "1.0 ms"
     assert [lane["name"] for lane in drawn["lanes"]] == ["gateway", "c1"]
 
 
-def test_one_step_alone_lies_on_the_axis() -> None:
+def test_a_single_step_lies_on_the_axis() -> None:
     (lane,) = charts.timeline([Step(5, 1, "", "begun")])["lanes"]
     assert (lane["points"][0]["left"], lane["spans"]) == ("0.00", [])
 
 
-def test_no_steps_no_timeline() -> None:
+def test_a_timeline_without_steps_is_empty() -> None:
     assert charts.timeline([]) == {}
 
 
-def test_the_phases_begin_with_steps_that_there_are() -> None:
+def test_every_phase_begins_with_a_known_step() -> None:
     assert set(charts._PHASE_FROM) <= set(steps.DETAILS)
     assert set(charts._PHASE_FROM.values()) == set(charts.PHASES)

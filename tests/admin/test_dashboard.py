@@ -1,4 +1,4 @@
-"""What the cluster page shows of a status: who is missing and since when, and that nothing is left without words."""
+"""Tests how the cluster page presents a status, including which nodes are missing and since when."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def cells(shown: dict[str, Any]) -> list[tuple[str, str]]:
     return [(cell["node"], cell["words"]) for cell in shown["groups"][0]["cells"]]
 
 
-def test_a_healthy_cluster_is_shown_as_one() -> None:
+def test_a_healthy_cluster_shows_no_problems() -> None:
     shown = picture()
     assert [group["is_bad"] for group in shown["groups"]] == [False, False]
     assert [(one["leader"], one["epoch"]) for one in shown["groups"]] == [("n1", "ballot 3.n1"), ("n2", "term 7")]
@@ -28,14 +28,14 @@ def test_a_healthy_cluster_is_shown_as_one() -> None:
 
 
 @pytest.mark.django_db
-def test_the_verdict_tells_a_silent_node_and_since_when(cluster: FakeCluster) -> None:
+def test_the_verdict_names_a_silent_node_and_how_long_it_has_been_silent(cluster: FakeCluster) -> None:
     cluster.answers["status"] = status(nodes=[node(1), node(2, up=False, since_ms=NOW_MS - 200_000), node(3)])
     shown = dashboard.cluster()["verdict"]
     (reason,) = [reason for reason in shown["reasons"] if reason["kind"] == "bad"]
     assert (shown["state"], reason["headline"], reason["age"]) == ("fail", "n2 has not answered", "3 min")
 
 
-def test_aborts_are_told_by_their_causes_most_frequent_first() -> None:
+def test_aborts_are_listed_by_cause_most_frequent_first() -> None:
     def words(**changes: Any) -> str:
         return next(str(tile["words"]) for tile in picture(**changes)["tiles"] if tile["kind"] == "aborted")
 
@@ -44,7 +44,7 @@ def test_aborts_are_told_by_their_causes_most_frequent_first() -> None:
     assert "since" not in words(aborts={})
 
 
-def test_each_replica_says_how_it_is() -> None:
+def test_each_replica_shows_its_state() -> None:
     shown = picture(groups=[group("s1", 1, 7, n2={"lag": 5}, n3={})])
     assert cells(shown) == [("n1", "leader"), ("n2", "5 behind"), ("n3", "not reached")]
     assert shown["groups"][0]["is_bad"]
@@ -53,19 +53,19 @@ def test_each_replica_says_how_it_is() -> None:
     assert shown["groups"][0]["cells"][1]["title"] == "cannot apply slot 9"
 
 
-def test_only_a_lag_that_is_worth_telling_stands_out() -> None:
+def test_only_a_significant_lag_is_highlighted() -> None:
     lag = dashboard.LAG_WORTH_TELLING
     shown = picture(groups=[group("s1", 1, 7, n2={"lag": lag - 1}, n3={"lag": lag})])
     assert [cell["kind"] for cell in shown["groups"][0]["cells"]] == ["leader", "ok", "behind"]
 
 
-def test_a_node_without_a_replica_of_a_group_is_not_missed_there() -> None:
+def test_a_node_outside_a_group_is_not_shown_as_missing() -> None:
     one = group("s1", 1, 7, n3={})
     one["members"] = [1, 2]
     assert cells(picture(groups=[one])) == [("n1", "leader"), ("n2", "in step"), ("n3", "no replica")]
 
 
-def test_a_replica_that_only_learns_is_told_so_and_missed_while_it_is_not_reached() -> None:
+def test_a_learner_is_shown_as_learning_or_as_unreachable() -> None:
     one = group("s1", 1, 7, n3={"lag": 900})
     one |= {"members": [1, 2], "learners": [3]}
     shown = picture(groups=[one])
@@ -75,18 +75,18 @@ def test_a_replica_that_only_learns_is_told_so_and_missed_while_it_is_not_reache
     assert cells(picture(groups=[one]))[2] == ("n3", "not reached")
 
 
-def test_who_leaves_and_who_waits_is_told_and_who_is_gone_is_not_missed() -> None:
+def test_leaving_and_waiting_nodes_are_shown_and_removed_nodes_are_not() -> None:
     shown = picture(leaving=[[2, 0]], waiting=[[4, "127.0.0.1:7104", "aa"]], gone=[5])
     assert [node["is_leaving"] for node in shown["nodes"]] == [False, True, False]
     assert shown["waiting"] == ["n4 (127.0.0.1:7104)"]
 
 
-def test_a_group_without_a_leader_is_told() -> None:
+def test_a_group_without_a_leader_is_marked_as_bad() -> None:
     shown = picture(groups=[group("s1", None, 7)])
     assert (shown["groups"][0]["leader"], shown["groups"][0]["is_bad"]) == ("", True)
 
 
-def test_the_tiles_tell_rates_and_what_is_in_doubt() -> None:
+def test_the_tiles_show_rates_and_in_doubt_transactions() -> None:
     tiles = {tile["kind"]: tile for tile in picture(in_doubt={"count": 2, "oldest_ms": 65_000})["tiles"]}
     assert (tiles["committed"]["value"], tiles["read"]["value"], tiles["aborted"]["value"]) == ("4.0", "2.0", "0.1")
     assert (tiles["doubt"]["value"], tiles["doubt"]["words"]) == ("2", "prepared, the oldest for 65 s")
@@ -95,27 +95,27 @@ def test_the_tiles_tell_rates_and_what_is_in_doubt() -> None:
     assert {tile["kind"]: tile for tile in picture()["tiles"]}["doubt"]["words"] == "nothing waits for an outcome"
 
 
-def test_every_kind_of_change_has_its_words() -> None:
+def test_every_kind_of_change_has_a_description() -> None:
     kinds = {value for name, value in vars(activity).items() if name.isupper() and isinstance(value, str)}
     assert kinds == set(dashboard.WORDS)
     assert set(dashboard.WORDS) >= dashboard.BAD
 
 
-def test_a_change_tells_who_saw_it() -> None:
+def test_a_change_names_the_nodes_that_saw_it() -> None:
     change = {"at_ms": NOW_MS - 3_000, "kind": "lost", "node": 2, "group": "", "words": "", "seen_by": [1, 3]}
     (told,) = picture(changes=[change])["changes"]
     assert (told["words"], told["seen_by"], told["age"]) == ("the connection to n2 is lost", "n1, n3", "3 s")
     assert told["is_bad"]
 
 
-def test_a_change_of_a_kind_of_tomorrow_is_told_all_the_same() -> None:
+def test_a_change_of_an_unknown_kind_is_still_shown() -> None:
     change = {"at_ms": NOW_MS, "kind": "moved", "node": 2, "group": "s1", "words": "", "seen_by": [2]}
     (told,) = picture(changes=[change])["changes"]
     assert told["words"] == "n2: moved"
 
 
 @pytest.mark.django_db
-def test_a_cluster_that_is_silent_shows_its_last_picture_and_since_when(cluster: FakeCluster) -> None:
+def test_a_silent_cluster_is_shown_with_its_last_known_state(cluster: FakeCluster) -> None:
     before = dashboard.cluster()
     cluster.answers["status"] = Unavailable("no node answers")
     first, second = dashboard.cluster(), dashboard.cluster()
@@ -129,7 +129,7 @@ def test_a_cluster_that_is_silent_shows_its_last_picture_and_since_when(cluster:
 
 
 @pytest.mark.django_db
-def test_a_cluster_that_never_answered_is_told_without_a_picture(cluster: FakeCluster) -> None:
+def test_a_cluster_that_never_answered_is_shown_without_nodes(cluster: FakeCluster) -> None:
     cluster.answers["status"] = Unavailable("this home has no cluster yet")
     shown = dashboard.cluster()
     assert (shown["nodes"], shown["is_old"]) == ([], True)

@@ -1,4 +1,4 @@
-"""What a staff user without special rights can have the admin do."""
+"""Tests the limits on what an unprivileged staff user can make the admin do."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PERMISSIONS = ("view_checkresult", "view_periodictask", "view_user")
 
 @pytest.fixture
 def viewer(client: Client, cluster: FakeCluster) -> Client:
-    """Signed in as somebody who may look, and no more."""
+    """Returns a client that is logged in with view permissions only."""
     user = User.objects.create_user("viewer", is_staff=True)
     user.user_permissions.set(Permission.objects.filter(codename__in=PERMISSIONS))
     client.force_login(user)
@@ -40,7 +40,7 @@ def test_every_page_of_the_admin_is_guarded() -> None:
         "auth/user/?groups__name__regex=a",
     ],
 )
-def test_a_list_takes_no_look_up_but_its_filters(viewer: Client, asked: str) -> None:
+def test_a_list_refuses_lookups_other_than_its_filters(viewer: Client, asked: str) -> None:
     answer = viewer.get(f"/admin/{asked}")
     assert answer.status_code == 400, answer
 
@@ -49,7 +49,7 @@ def test_a_list_takes_no_look_up_but_its_filters(viewer: Client, asked: str) -> 
     "asked",
     ["monitoring/checkresult/?check_name=canary&state__exact=ok", "auth/user/?is_staff__exact=1&groups__id__exact=1"],
 )
-def test_filters_are_taken(viewer: Client, asked: str) -> None:
+def test_a_list_accepts_its_filters(viewer: Client, asked: str) -> None:
     assert viewer.get(f"/admin/{asked}").status_code == 200
 
 

@@ -1,4 +1,4 @@
-"""The pages of the admin: staff alone sees them, each state has its words, and nothing comes from elsewhere."""
+"""Only staff can see the admin pages. The pages explain every state and load nothing from other hosts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def text_of(answer: Any) -> str:
 
 
 @pytest.mark.parametrize("path", ["/admin/", *PAGES])
-def test_a_visitor_is_led_to_the_login(client: Client, cluster: FakeCluster, path: str) -> None:
+def test_a_visitor_is_redirected_to_the_login(client: Client, cluster: FakeCluster, path: str) -> None:
     answer = client.get(path, follow=True)
     assert answer.redirect_chain[-1][0].startswith("/admin/login/?next=/admin/")
     assert cluster.asked == []
@@ -44,7 +44,7 @@ def test_a_user_who_is_not_staff_sees_nothing(client: Client, cluster: FakeClust
 
 
 @pytest.mark.parametrize("path", PARTS)
-def test_a_part_tells_an_open_page_that_was_logged_out_the_way_to_the_login(
+def test_a_live_fragment_redirects_a_logged_out_page_to_the_login(
     client: Client, cluster: FakeCluster, path: str
 ) -> None:
     answer = client.get(path)
@@ -53,7 +53,7 @@ def test_a_part_tells_an_open_page_that_was_logged_out_the_way_to_the_login(
 
 
 @pytest.mark.parametrize("path", [*PAGES, *PARTS])
-def test_pages_are_read_and_nothing_else(admin_client: Client, cluster: FakeCluster, path: str) -> None:
+def test_pages_refuse_post(admin_client: Client, cluster: FakeCluster, path: str) -> None:
     assert admin_client.post(path).status_code == 405
     assert cluster.asked == []
 
@@ -86,7 +86,9 @@ def test_the_cluster_page_shows_nodes_groups_and_rates(admin_client: Client, clu
     assert "Nothing has changed since the nodes started." in text
 
 
-def test_the_cluster_page_tells_a_silent_node_and_a_silent_cluster(admin_client: Client, cluster: FakeCluster) -> None:
+def test_the_cluster_page_reports_a_silent_node_and_a_silent_cluster(
+    admin_client: Client, cluster: FakeCluster
+) -> None:
     cluster.answers["status"] = status(nodes=[node(1), node(2, up=False), node(3)])
     assert "n2 has not answered since" in text_of(admin_client.get("/admin/cluster/live/"))
     cluster.answers["status"] = Unavailable("no node answers: refused")
@@ -96,12 +98,12 @@ def test_the_cluster_page_tells_a_silent_node_and_a_silent_cluster(admin_client:
     assert "Below is what was seen last." in text
 
 
-def test_a_cluster_that_is_not_founded_yet_has_words(admin_client: Client, cluster: FakeCluster) -> None:
+def test_the_page_says_when_the_cluster_is_not_founded_yet(admin_client: Client, cluster: FakeCluster) -> None:
     cluster.answers["status"] = status(nodes=[], groups=[])
     assert "not founded yet" in text_of(admin_client.get("/admin/cluster/"))
 
 
-def test_the_list_shows_what_was_asked_for_and_leads_on(admin_client: Client, cluster: FakeCluster) -> None:
+def test_the_list_applies_the_filter_and_links_to_the_next_page(admin_client: Client, cluster: FakeCluster) -> None:
     one = transaction(state="aborted", cause="was <wounded>")
     cluster.answers["transactions"] = Transactions([one], f"17.{TXN}", {1: 5}, [3])
     answer = admin_client.get("/admin/transactions/?filter=aborted")
@@ -118,7 +120,7 @@ def test_only_the_first_page_of_a_list_refreshes_itself(admin_client: Client, cl
     assert b"transactions/live/" not in admin_client.get(f"/admin/transactions/?after=17.{TXN}").content
 
 
-def test_a_filter_that_is_none_shows_the_newest(admin_client: Client, cluster: FakeCluster) -> None:
+def test_an_unknown_filter_shows_the_newest_transactions(admin_client: Client, cluster: FakeCluster) -> None:
     admin_client.get("/admin/transactions/?filter=fastest")
     assert cluster.asked == [("transactions", ("newest", 25, ""))]
 
@@ -130,7 +132,7 @@ def test_an_id_is_looked_up(admin_client: Client, cluster: FakeCluster) -> None:
         assert admin_client.get("/admin/transactions/", {"id": text}, follow=True).status_code in (200, 404)
 
 
-def test_a_transaction_is_shown_whole(admin_client: Client, cluster: FakeCluster) -> None:
+def test_the_transaction_page_shows_all_details(admin_client: Client, cluster: FakeCluster) -> None:
     trace = cluster.answers["trace"]
     trace.transaction, trace.steps = transaction(), STEPS
     answer = admin_client.get(f"/admin/transactions/{TXN}/")
@@ -146,21 +148,19 @@ def test_a_transaction_is_shown_whole(admin_client: Client, cluster: FakeCluster
     assert f'href="/admin/transactions/{OTHER}/"' in answer.content.decode()
 
 
-def test_a_transaction_that_nobody_remembers_has_words(admin_client: Client, cluster: FakeCluster) -> None:
+def test_the_page_says_when_no_node_remembers_a_transaction(admin_client: Client, cluster: FakeCluster) -> None:
     text = text_of(admin_client.get(f"/admin/transactions/{TXN}/"))
     assert "No node remembers a step of it. They remember everything since 2023-11-14 22:13:20.000 UTC" in text
 
 
-def test_what_is_no_transaction_is_not_found(admin_client: Client, cluster: FakeCluster) -> None:
+def test_an_unknown_transaction_is_not_found(admin_client: Client, cluster: FakeCluster) -> None:
     cluster.answers["trace"] = NotFound("no such transaction")
     answer = admin_client.get("/admin/transactions/nonsense/")
     assert (answer.status_code, "There is no such transaction." in text_of(answer)) == (404, True)
 
 
 @pytest.mark.parametrize("path", PAGES)
-def test_a_cluster_that_does_not_answer_is_told_on_each_page(
-    admin_client: Client, cluster: FakeCluster, path: str
-) -> None:
+def test_every_page_reports_an_unreachable_cluster(admin_client: Client, cluster: FakeCluster, path: str) -> None:
     for question in cluster.answers:
         cluster.answers[question] = Unavailable("no node answers: refused")
     answer = admin_client.get(path)

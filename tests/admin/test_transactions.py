@@ -1,4 +1,4 @@
-"""What the pages of transactions show of what the nodes remember."""
+"""Tests how the transaction pages present the nodes' records."""
 
 from __future__ import annotations
 
@@ -32,25 +32,25 @@ def row(**changes: Any) -> dict[str, Any]:
     return found  # type: ignore[no-any-return]
 
 
-def test_a_row_tells_state_time_place_and_the_first_statement() -> None:
+def test_a_row_shows_state_times_nodes_and_the_first_statement() -> None:
     shown = row()
     assert (shown["state"], shown["kind"], shown["duration"], shown["age"]) == ("committed", "good", "4.2 ms", "3 s")
     assert (shown["gateway"], shown["shards"]) == ("n2", "s1, s4")
     assert (shown["sql"], shown["more"], shown["cause"]) == ("UPDATE t SET x = $1", "and 1 more", "")
 
 
-def test_a_long_statement_is_cut() -> None:
+def test_a_long_statement_is_truncated() -> None:
     shown = row(statements=[StatementText("x" * 500)])
     assert len(shown["sql"]) < 100
     assert shown["sql"].endswith("…")
 
 
-def test_an_aborted_one_tells_why_and_whether_it_was_tried_again() -> None:
+def test_an_aborted_row_shows_its_cause_and_whether_it_was_retried() -> None:
     shown = row(state="aborted", cause="was wounded", retried_as=OTHER)
     assert (shown["kind"], shown["cause"], shown["is_retried"]) == ("bad", "was wounded", True)
 
 
-def test_one_under_way_has_no_duration_and_one_in_doubt_names_its_shards() -> None:
+def test_an_active_row_has_no_duration_and_an_in_doubt_row_names_its_shards() -> None:
     assert row(state="active", ended_us=0)["duration"] == ""
     shown = row(state="undecided", ended_us=0, shards=[], statements=[], in_doubt={"s4": 700, "s1": 50})
     assert (shown["state"], shown["waiting"]) == ("in doubt", "prepared: s1 for 0.1 s, s4 for 0.7 s")
@@ -58,13 +58,13 @@ def test_one_under_way_has_no_duration_and_one_in_doubt_names_its_shards() -> No
 
 
 @pytest.mark.parametrize("which", FILTERS)
-def test_an_empty_list_has_words(which: str) -> None:
+def test_an_empty_list_has_an_explanation(which: str) -> None:
     shown = listed(Transactions([], "", {}), which, BEGUN_US)
     assert (shown["rows"], shown["next"], shown["nothing"]) == ([], "", FILTER_WORDS[which][1])
     assert [tab["filter"] for tab in shown["tabs"] if tab["is_current"]] == [which]
 
 
-def test_a_page_leads_to_the_next_and_names_the_silent() -> None:
+def test_a_page_links_to_the_next_and_names_silent_nodes() -> None:
     shown = listed(Transactions([], f"17.{TXN}", {1: BEGUN_US}, [3]), "slow", BEGUN_US)
     assert (shown["next"], shown["silent"]) == (f"filter=slow&after=17.{TXN}", ["n3"])
     assert shown["since"] == "2023-11-14 22:13:20.000"
@@ -92,7 +92,7 @@ def shown_of(**changes: Any) -> dict[str, Any]:
     return told(Trace(**fields))
 
 
-def test_databases_of_programs_tell_when_they_prepared_and_committed_and_are_no_shards() -> None:
+def test_external_databases_are_listed_apart_from_shards_with_their_times() -> None:
     noted = [
         Step(BEGUN_US + 1_000, 0, "sales", "prepared"),
         Step(BEGUN_US + 2_000, 0, "billing", "prepared"),
@@ -117,21 +117,21 @@ def test_a_database_that_prepared_for_an_aborted_transaction_never_commits() -> 
     assert database["committed"] == "never: the transaction was aborted"
 
 
-def test_a_transaction_tells_its_decision_with_ballot_and_slot() -> None:
+def test_the_decision_is_shown_with_ballot_and_slot() -> None:
     shown = shown_of()
     assert (shown["state"], shown["kind"]) == ("committed", "good")
     assert shown["decision"] == "commit, by c1 in ballot 3.n1, slot 12"
     assert ("Commit timestamp", "7") in shown["facts"]
 
 
-def test_the_decision_of_one_shard_is_its_own_entry() -> None:
+def test_a_single_shard_transaction_is_decided_by_the_entry_of_its_shard() -> None:
     committed = Step(BEGUN_US, 3, "s1", "committed", {"term": 4, "slot": 99, "commit_ts": 7})
     aborted = Step(BEGUN_US, 3, "s1", "aborted", {"term": 4, "slot": 99, "reason": "fenced"})
     assert shown_of(steps=[committed])["decision"] == "commit, by s1 in term 4, slot 99"
     assert shown_of(steps=[aborted])["decision"] == "abort, by s1 in term 4, slot 99"
 
 
-def test_each_shard_tells_its_vote_and_when_it_knew() -> None:
+def test_each_shard_shows_its_vote_and_its_end() -> None:
     (shard,) = shown_of()["shards"]
     assert shard == {
         "name": "s1",
@@ -144,14 +144,14 @@ def test_each_shard_tells_its_vote_and_when_it_knew() -> None:
     assert (shard["vote"], shard["end"]) == ("no: wounded by an older transaction", "")
 
 
-def test_a_shard_tells_the_first_reason_of_its_no() -> None:
+def test_a_no_vote_shows_its_first_reason() -> None:
     causes = ("wounded by an older transaction", "aborted")
     refused = [Step(BEGUN_US, node, "s4", "turned down", {"cause": cause}) for node, cause in enumerate(causes, 1)]
     (shard,) = shown_of(steps=refused)["shards"]
     assert shard["vote"] == "no: wounded by an older transaction"
 
 
-def test_an_abort_that_was_never_asked_of_its_home_is_told_to_need_no_record() -> None:
+def test_an_abort_that_never_reached_its_home_is_shown_as_needing_no_record() -> None:
     aborted = Fate(TXN, "aborted", "did_not_happen", 0, "was wounded")
     asked = Step(BEGUN_US + 300, 2, "", "decision asked", {"to_node": 1, "group": "c1"})
     of_one_shard = Step(BEGUN_US, 2, "", "begun", {"attempt": 1, "home": "s1"})
@@ -161,7 +161,7 @@ def test_an_abort_that_was_never_asked_of_its_home_is_told_to_need_no_record() -
         assert shown_of(fate=aborted, steps=steps)["decision"].startswith("abort; no node remembers")
 
 
-def test_what_only_read_tells_that_its_shards_confirmed_it_and_that_no_log_has_it() -> None:
+def test_a_read_only_commit_shows_confirmations_and_no_log_record() -> None:
     released = Step(BEGUN_US, 3, "s4", "released", {})
     shown = shown_of(steps=[released], fate=Fate(TXN, "committed", "happened", 0, "it changed nothing"))
     (shard,) = shown["shards"]
@@ -170,20 +170,20 @@ def test_what_only_read_tells_that_its_shards_confirmed_it_and_that_no_log_has_i
     assert ("Reason", "it changed nothing") in shown["facts"]
 
 
-def test_a_step_tells_its_time_after_the_first_and_leads_to_whom_it_waited_for() -> None:
+def test_a_step_shows_its_offset_and_links_to_the_blocking_transaction() -> None:
     step = shown_of()["steps"][2]
     assert (step["offset"], step["group"], step["node"], step["step"]) == ("90 µs", "s1", "n3", "waits for a lock")
     assert step["detail"] == [{"name": "behind", "text": {"link": OTHER, "words": short(OTHER)}}]
 
 
-def test_a_cause_that_is_the_homes_reason_is_told_once() -> None:
+def test_a_cause_that_equals_the_reason_is_shown_once() -> None:
     aborted = Fate(TXN, "aborted", "did_not_happen", 0, "was fenced")
     same, other = (shown_of(fate=aborted, transaction=transaction(cause=cause)) for cause in ("was fenced", "wounded"))
     assert [value for _, value in same["facts"]].count("was fenced") == 1
     assert ("Cause", "wounded") in other["facts"]
 
 
-def test_what_a_group_does_again_and_again_is_one_step() -> None:
+def test_repeated_steps_of_a_group_are_collapsed() -> None:
     asks = [Step(BEGUN_US + each * 300_000, 3, "s1", "in doubt", {"asks": "home"}) for each in range(1, 5)]
     other = Step(BEGUN_US + 700_000, 1, "s4", "in doubt", {"asks": "home"})
     steps = shown_of(steps=[STEPS[0], asks[0], asks[1], other, asks[2], STEPS[-1], asks[3]])["steps"]
@@ -204,19 +204,19 @@ def test_a_shard_that_voted_yes_waits_until_it_hears_the_outcome() -> None:
     assert not shown_of(fate=undecided, transaction=None, steps=STEPS[:3])["waits"]
 
 
-def test_a_message_to_nobody_is_told_as_such() -> None:
+def test_a_message_without_a_recipient_says_that_no_leader_is_known() -> None:
     unsent = Step(BEGUN_US, 2, "", "sent", {"to_node": 0, "group": "s1"})
     assert shown_of(steps=[unsent])["steps"][0]["detail"][0]["text"]["words"] == "nobody: no leader is known"
 
 
-def test_an_id_that_nobody_remembers_has_its_fate_and_words_for_the_rest() -> None:
+def test_a_forgotten_transaction_still_shows_its_fate() -> None:
     shown = shown_of(transaction=None, steps=[])
     assert (shown["state"], shown["timeline"], shown["steps"]) == ("committed", {}, [])
     assert shown["decision"] == "commit; no node remembers the ballot and slot any more"
     assert shown["since"] == "2023-11-14 22:13:20.000"
 
 
-def test_without_the_homes_word_the_gateways_memory_is_shown() -> None:
+def test_the_record_of_the_gateway_is_shown_if_the_home_does_not_answer() -> None:
     shown = shown_of(fate=None, steps=[])
     assert (shown["state"], shown["decision"]) == ("committed", "none is known")
     assert ("Fate", "its home did not answer") in shown["facts"]

@@ -1,4 +1,4 @@
-"""The REST API on a cluster that answers what the test tells it to."""
+"""Fixtures that run the REST API against a cluster with scripted answers."""
 
 from __future__ import annotations
 
@@ -39,8 +39,10 @@ TABLE = Table("accounts", 2, [TableColumn("id", "BIGINT", False, True, 2**60)], 
 
 
 class FakeCluster:
-    """Answers with what is in `answers` (raising what is an exception) and keeps what it was asked. Of a list of
-    statuses each is an answer, the last one for good."""
+    """Returns or raises the values in `answers`, and records each call in `asked`.
+
+    A list of statuses is returned one by one, and the last one repeats.
+    """
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, Any]] = []
@@ -70,7 +72,7 @@ class FakeCluster:
         }
 
     def on_behalf_of(self, user: int) -> FakeCluster:
-        """`users`: on whose behalf it was asked, in order."""
+        """Appends the user to `users`."""
         self.users.append(user)
         return self
 
@@ -144,7 +146,7 @@ class FakeCluster:
 
 
 class FakeTransaction:
-    """What is asked in it is kept with how it was come by: (timeout, age), or (id, timeout)."""
+    """Records each call with the arguments that created the transaction: (timeout, age) or (id, timeout)."""
 
     def __init__(self, cluster: FakeCluster, how: tuple[Any, Any]) -> None:
         self._cluster = cluster
@@ -170,7 +172,7 @@ class FakeTransaction:
 
 
 def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
-    """A wide status of two nodes and two groups; `leader` leads s0."""
+    """Returns a wide status of two nodes and two groups, in which `leader` leads s0."""
     slots = {"applied_slot": 10, "chosen_slot": 10, "last_slot": 10}
     life = {"since_ms": 1_699_999_990_000, "boot": 1}
     replicas = [{"node": 1, "role": "leader", **slots, "lag": 0, "stopped": ""}]
@@ -204,7 +206,7 @@ def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
 
 
 def changing(**roster: Any) -> dict[str, Any]:
-    """The same while n2 leaves, n4 takes its place, n5 asks to join, and n3 is gone."""
+    """Returns a status in which n4 is replacing n2, n5 asks to join, and n3 has been removed."""
     told = status(second_up=False)
     told |= {"waiting": [[5, "127.0.0.1:7105", "aa"]], "leaving": [[2, 4]], "gone": [3], **roster}
     told["nodes"].append(
@@ -226,7 +228,7 @@ def changing(**roster: Any) -> dict[str, Any]:
 
 @pytest.fixture(autouse=True)
 def home(settings: Any, tmp_path: Path, db: None) -> Iterator[Path]:
-    """A home with a token, and the user admin whose token it is."""
+    """Creates a home with a token, and the user admin who owns that token."""
     from django.contrib.auth.models import User
     from django.core.cache import cache
 
@@ -248,7 +250,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     from txstore.celery import app
 
     forget(monkeypatch)
-    monkeypatch.setitem(app.conf, "task_always_eager", True)  # what the worker does is done here, at once
+    monkeypatch.setitem(app.conf, "task_always_eager", True)  # tasks run inline, without a worker
     fake = FakeCluster()
     monkeypatch.setattr(store, "cluster", lambda: fake)
     monkeypatch.setattr(store, "operators", lambda: nullcontext(fake))
@@ -257,7 +259,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
 @pytest.fixture
 def api(client: Any) -> Any:
-    """Django's test client with the token."""
+    """Returns Django's test client, which sends the token."""
     client.defaults["HTTP_AUTHORIZATION"] = f"Bearer {TOKEN}"
     client.raise_request_exception = False
     return client

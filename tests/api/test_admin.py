@@ -1,4 +1,4 @@
-"""Tokens on the admin pages: made, told once, revoked; for superusers alone."""
+"""Only superusers can create and revoke tokens in the admin, and a token is shown only once."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def make(pages: Any, user: User, end: timedelta) -> Any:
     )
 
 
-def test_a_token_is_made_told_once_and_revoked(admin_pages: Any, client: Any, cluster: FakeCluster) -> None:
+def test_a_token_is_created_shown_once_and_revoked(admin_pages: Any, client: Any, cluster: FakeCluster) -> None:
     bob = User.objects.create_user("bob")
     page = make(admin_pages, bob, timedelta(days=3))
     assert page.status_code == 200
@@ -52,19 +52,19 @@ def test_a_token_is_made_told_once_and_revoked(admin_pages: Any, client: Any, cl
         (timedelta(days=400), "A token must expire at most 366 days from now."),
     ],
 )
-def test_a_token_without_a_near_end_is_not_made(admin_pages: Any, end: timedelta, words: str) -> None:
+def test_an_expiry_in_the_past_or_too_far_ahead_is_refused(admin_pages: Any, end: timedelta, words: str) -> None:
     page = make(admin_pages, User.objects.create_user("bob"), end)
     assert page.status_code == 200
     assert re.findall(r"This date [^<]*|A token must [^<]*", page.content.decode()) == [words]
     assert not AuthToken.objects.exists()
 
 
-def test_a_token_is_not_changed(admin_pages: Any) -> None:
+def test_a_token_cannot_be_edited(admin_pages: Any) -> None:
     row, _ = AuthToken.objects.create(User.objects.get())
     assert admin_pages.post(f"{LIST}{row.pk}/change/", {"user": 1}).status_code == 403
 
 
-def test_who_is_no_superuser_sees_no_tokens_whatever_permissions_it_has(client: Any) -> None:
+def test_only_superusers_can_see_or_create_tokens(client: Any) -> None:
     staff = User.objects.create_user("staff", is_staff=True)
     staff.user_permissions.set(Permission.objects.filter(content_type__app_label="knox"))
     client.force_login(staff)

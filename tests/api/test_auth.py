@@ -1,4 +1,4 @@
-"""Whose a token is: the home's own, knox's; what is remembered, and what is not."""
+"""Tests authentication with the home's token and with knox tokens, and the cache of tokens."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def ask(client: Any, token: str, path: str = "/api/v1/shards") -> Any:
 
 @pytest.fixture
 def bob(cluster: FakeCluster) -> str:
-    """The token of a user who may read, for an hour."""
+    """Returns a reader's token that is valid for an hour."""
     user = User.objects.create_user("bob")
     user.groups.add(_group("readers"))
     return str(AuthToken.objects.create(user, timedelta(hours=1))[1])
@@ -46,7 +46,7 @@ def _group(name: str) -> Any:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Moves both clocks that tokens are judged by."""
+    """Returns a function that advances the wall clock and the monotonic clock."""
 
     def move(seconds: float) -> None:
         now, monotonic = timezone.now() + timedelta(seconds=seconds), auth.time.monotonic() + seconds
@@ -56,7 +56,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     return move
 
 
-def test_a_token_of_knox_is_its_users(client: Any, bob: str) -> None:
+def test_a_knox_token_authenticates_its_user(client: Any, bob: str) -> None:
     assert ask(client, bob).status_code == 200
     assert [row["user"] for row in ask(client, bob, ANY).json()["results"]] == ["bob"]
 
@@ -73,7 +73,7 @@ def test_an_expired_token_is_refused(client: Any, bob: str, clock: Any) -> None:
     assert "expired" in problem["detail"]
 
 
-def test_a_token_is_not_remembered_beyond_its_end(client: Any, bob: str, clock: Any) -> None:
+def test_a_token_is_not_cached_beyond_its_expiry(client: Any, bob: str, clock: Any) -> None:
     clock(3_599)
     assert ask(client, bob).status_code == 200
     clock(1.5)
@@ -81,7 +81,7 @@ def test_a_token_is_not_remembered_beyond_its_end(client: Any, bob: str, clock: 
 
 
 @pytest.mark.parametrize("token", [TOKEN, "knox"])
-def test_a_token_that_is_remembered_costs_no_question_to_the_database(client: Any, bob: str, token: str) -> None:
+def test_a_cached_token_needs_no_database_query(client: Any, bob: str, token: str) -> None:
     token = bob if token == "knox" else token
     assert ask(client, token).status_code == 200
     with CaptureQueriesContext(
@@ -98,7 +98,7 @@ def test_a_token_that_is_remembered_costs_no_question_to_the_database(client: An
     assert len(queries) == 0, queries.captured_queries
 
 
-def test_what_another_process_revoked_is_forgotten_in_a_few_seconds(client: Any, bob: str, clock: Any) -> None:
+def test_a_revocation_by_another_process_takes_effect_within_seconds(client: Any, bob: str, clock: Any) -> None:
     assert ask(client, bob).status_code == 200
     AuthToken.objects.all()._raw_delete("default")
     assert ask(client, bob).status_code == 200
@@ -106,10 +106,10 @@ def test_what_another_process_revoked_is_forgotten_in_a_few_seconds(client: Any,
     check_problem(ask(client, bob), 401, "unauthenticated")
 
 
-def test_a_token_in_use_is_asked_for_again_before_it_is_forgotten(
+def test_a_token_in_use_is_refreshed_before_it_leaves_the_cache(
     client: Any, bob: str, clock: Any, monkeypatch: Any
 ) -> None:
-    """By another thread, so that no request waits for the database."""
+    """Another thread refreshes it, so that no request waits for the database."""
     assert ask(client, bob).status_code == 200
     asked: SimpleQueue[threading.Thread] = SimpleQueue()
     monkeypatch.setattr(auth, "_look_up", lambda *_: asked.put(threading.current_thread()))
@@ -120,7 +120,7 @@ def test_a_token_in_use_is_asked_for_again_before_it_is_forgotten(
     assert asked.empty()
 
 
-def test_a_log_in_has_no_token_asked_for(client: Any, bob: str) -> None:
+def test_a_login_does_not_clear_the_token_cache(client: Any, bob: str) -> None:
     assert ask(client, bob).status_code == 200
     user_logged_in.send(User, request=None, user=User.objects.get(username="admin"))
     with CaptureQueriesContext(connection) as queries:
@@ -128,7 +128,7 @@ def test_a_log_in_has_no_token_asked_for(client: Any, bob: str) -> None:
     assert len(queries) == 0, queries.captured_queries
 
 
-def test_a_user_who_is_not_active_any_more_is_refused_at_once(client: Any, bob: str) -> None:
+def test_a_deactivated_user_is_refused_at_once(client: Any, bob: str) -> None:
     assert ask(client, bob).status_code == 200
     user = User.objects.get(username="bob")
     user.is_active = False
@@ -142,7 +142,7 @@ def test_a_user_who_leaves_a_group_loses_its_permission_at_once(client: Any, bob
     check_problem(ask(client, bob), 403, "forbidden")
 
 
-def test_what_was_asked_before_a_change_is_not_remembered_after_it(client: Any, bob: str, monkeypatch: Any) -> None:
+def test_a_lookup_that_raced_with_a_change_is_not_cached(client: Any, bob: str, monkeypatch: Any) -> None:
     real = TokenAuthentication.authenticate_credentials
 
     def slow(self: Any, token: bytes) -> Any:
@@ -156,7 +156,7 @@ def test_what_was_asked_before_a_change_is_not_remembered_after_it(client: Any, 
     check_problem(ask(client, bob), 401, "unauthenticated")
 
 
-def test_the_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_token_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "REMEMBERED_MOST", 3)
     memory, holder = auth.Memory(), auth.Holder(User(), None, 1e18, 1e18)
     for number in range(10):
@@ -167,13 +167,13 @@ def test_the_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the home's own token
 
 
-def test_the_homes_token_is_the_admins_and_does_not_expire(client: Any, cluster: FakeCluster, clock: Any) -> None:
+def test_the_home_token_belongs_to_admin_and_does_not_expire(client: Any, cluster: FakeCluster, clock: Any) -> None:
     assert ask(client, TOKEN).status_code == 200
     clock(10 * 366 * 86_400)
     assert ask(client, TOKEN).status_code == 200
 
 
-def test_a_rotated_token_counts_at_once(client: Any, cluster: FakeCluster, home: Path) -> None:
+def test_a_rotated_token_takes_effect_at_once(client: Any, cluster: FakeCluster, home: Path) -> None:
     assert ask(client, TOKEN).status_code == 200
     write_atomically(home / "api-token", "the-next-token-of-it")
     check_problem(ask(client, TOKEN), 401, "unauthenticated")
@@ -181,7 +181,7 @@ def test_a_rotated_token_counts_at_once(client: Any, cluster: FakeCluster, home:
 
 
 @pytest.mark.parametrize("content", [None, "", "\n"])
-def test_without_a_token_in_the_home_no_token_is_the_homes(
+def test_a_missing_or_empty_token_file_matches_no_token(
     client: Any, cluster: FakeCluster, home: Path, content: str | None
 ) -> None:
     (home / "api-token").unlink()
@@ -192,7 +192,7 @@ def test_without_a_token_in_the_home_no_token_is_the_homes(
 
 
 @pytest.mark.parametrize("change", [{"is_active": False}, {"username": "root"}])
-def test_without_an_active_admin_the_homes_token_is_nobodys(
+def test_the_home_token_is_refused_without_an_active_admin(
     client: Any, cluster: FakeCluster, change: dict[str, Any]
 ) -> None:
     assert ask(client, TOKEN).status_code == 200
@@ -201,14 +201,14 @@ def test_without_an_active_admin_the_homes_token_is_nobodys(
     check_problem(ask(client, TOKEN), 401, "unauthenticated")
 
 
-def test_an_admin_who_is_no_superuser_any_more_may_no_more(client: Any, cluster: FakeCluster) -> None:
+def test_the_home_token_loses_its_rights_when_admin_is_demoted(client: Any, cluster: FakeCluster) -> None:
     user = User.objects.get()
     user.is_superuser = False
     user.save()
     check_problem(ask(client, TOKEN), 403, "forbidden")
 
 
-def test_a_database_that_fails_makes_it_unavailable(client: Any, cluster: FakeCluster, monkeypatch: Any) -> None:
+def test_a_database_failure_gives_503(client: Any, cluster: FakeCluster, monkeypatch: Any) -> None:
     def fail(self: Any, token: bytes) -> None:
         raise DatabaseError("the disk is gone")
 
@@ -219,6 +219,6 @@ def test_a_database_that_fails_makes_it_unavailable(client: Any, cluster: FakeCl
 
 
 @pytest.mark.parametrize("token", ["\x00", "a b", "é", "\ud800", "x" * 201, "0" * 64, "0" * 15, "'", "%00"])
-def test_a_token_of_whatever_form_is_refused_with_words(client: Any, cluster: FakeCluster, token: str) -> None:
+def test_a_malformed_token_gives_401(client: Any, cluster: FakeCluster, token: str) -> None:
     check_problem(ask(client, token), 401, "unauthenticated")
     assert cluster.asked == []

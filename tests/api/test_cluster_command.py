@@ -1,4 +1,4 @@
-"""`manage.py cluster`: what it shows of a cluster that is not well, and what it says when it cannot."""
+"""Tests the output and the errors of `manage.py cluster`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def run(*arguments: str) -> str:
 
 
 def row(printed: str, first: str) -> list[str]:
-    """The cells of the table row that begins with `first`."""
+    """Returns the cells of the table row that begins with `first`."""
     line = next(line for line in printed.splitlines() if re.match(rf"│ {first} ", line))
     return [cell.strip() for cell in line.strip("│").split("│")]
 
@@ -37,7 +37,7 @@ def test_the_status_shows_nodes_groups_and_lag(cluster: FakeCluster) -> None:
     assert "In doubt: 0" in printed
 
 
-def test_the_status_shows_what_is_not_well(cluster: FakeCluster) -> None:
+def test_the_status_shows_problems(cluster: FakeCluster) -> None:
     told: dict[str, Any] = status(leader=None, second_up=False)
     told["nodes"][1]["error"] = "did not [red]answer[/]"
     told["groups"][1]["replicas"] = []
@@ -51,13 +51,13 @@ def test_the_status_shows_what_is_not_well(cluster: FakeCluster) -> None:
     assert "In doubt: 2, the oldest for 950 ms" in printed
 
 
-def test_a_cluster_that_does_not_answer_is_an_error_in_words(cluster: FakeCluster) -> None:
+def test_an_unreachable_cluster_gives_a_command_error(cluster: FakeCluster) -> None:
     cluster.answers["status"] = Unavailable("no node answers: 127.0.0.1:7101")
     with pytest.raises(CommandError, match="no node answers"):
         run("status")
 
 
-def test_a_token_is_rotated_for_its_owner_alone(home: Path) -> None:
+def test_a_rotated_token_is_readable_only_by_its_owner(home: Path) -> None:
     assert str(home / "api-token") in run("rotate-token").replace("\n", "")
     token = (home / "api-token").read_text()
     assert token != TOKEN
@@ -98,7 +98,7 @@ def test_an_unknown_verb_is_refused(verb: list[str]) -> None:
         run(*verb)
 
 
-def test_a_leader_is_transferred_by_names(cluster: FakeCluster) -> None:
+def test_transfer_leader_takes_a_group_and_a_node_by_name(cluster: FakeCluster) -> None:
     assert run("transfer-leader", "s1", "n2").strip() == "n2 leads s1 in epoch 7"
     assert cluster.asked == [("transfer_leader", ("s1", 2))]
     row = Operation.objects.get()
@@ -106,7 +106,7 @@ def test_a_leader_is_transferred_by_names(cluster: FakeCluster) -> None:
     assert (row.outcome, row.words) == ("happened", "leads in epoch 7")
 
 
-def test_what_the_cluster_refuses_is_logged_too(cluster: FakeCluster) -> None:
+def test_a_refused_operation_is_logged_too(cluster: FakeCluster) -> None:
     cluster.answers["transfer_leader"] = Unavailable("n2 is behind; the leader has not changed")
     with pytest.raises(CommandError, match="is behind"):
         run("transfer-leader", "s1", "n2")
@@ -115,6 +115,6 @@ def test_what_the_cluster_refuses_is_logged_too(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("node", ["second", "n", "-1"])
-def test_a_node_that_is_no_name_is_refused(cluster: FakeCluster, node: str) -> None:
+def test_a_malformed_node_name_is_refused(cluster: FakeCluster, node: str) -> None:
     with pytest.raises(CommandError, match=r"no node|argument"):
         run("transfer-leader", "s1", node)

@@ -1,4 +1,4 @@
-"""What a request may say of registered databases, and what the admin's form keeps of a password."""
+"""Tests requests that name registered databases, and how the admin's form stores their passwords."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BILLING = {"database": "billing", "sql": "SELECT 1"}
 FORM = {"name": "billing", "host": "db.example", "port": 5432, "database": "bills", "user": "app", "sslmode": "require"}
 
 
-def test_each_statement_says_who_runs_it() -> None:
+def test_each_statement_names_its_database() -> None:
     data = {"statements": [BILLING, {"sql": "SELECT 1"}]}
     assert read_body(data, OneShot).databases() == ["billing", ""]
 
@@ -42,7 +42,7 @@ def test_each_statement_says_who_runs_it() -> None:
         ({"statements": [BILLING]}, "there is no database 'billing' that the user admin may use"),
     ],
 )
-def test_what_does_not_go_with_a_database_is_refused(api: Any, cluster: FakeCluster, body: Any, words: str) -> None:
+def test_an_invalid_request_for_a_database_is_refused(api: Any, cluster: FakeCluster, body: Any, words: str) -> None:
     answer = api.post(PATH, body, content_type="application/json")
     assert answer.status_code == 400
     assert words in answer.json()["detail"]
@@ -58,7 +58,7 @@ def test_an_interactive_transaction_takes_no_database(api: Any, cluster: FakeClu
 @pytest.mark.parametrize(
     "sql", ["select 1", " /* a */ -- b\n ( SELECT 1)", "With a AS (SELECT 1) TABLE a", "VALUES (1)"]
 )
-def test_statements_that_read_or_write_rows_are_taken(sql: str) -> None:
+def test_statements_that_read_or_write_rows_are_accepted(sql: str) -> None:
     commands.refuse(sql, 0)
 
 
@@ -66,13 +66,13 @@ def test_statements_that_read_or_write_rows_are_taken(sql: str) -> None:
     "sql",
     ["SELECTED", " " * 10_000 + "SELECT 1", "/* SELECT */", "/* /* */ SELECT 1 */ COMMIT", "-- SELECT 1", "SET a = 1"],
 )
-def test_others_are_refused(sql: str) -> None:
+def test_statements_of_other_kinds_are_refused(sql: str) -> None:
     with pytest.raises(BadRequest) as refused:
         commands.refuse(sql, 3)
     assert refused.value.info.statement == 3
 
 
-def test_a_password_is_read_with_the_same_secret_key_alone() -> None:
+def test_decrypting_a_password_needs_the_same_secret_key() -> None:
     text = encrypted("pässword")
     assert "pässword" not in text
     assert text != encrypted("pässword")
@@ -100,8 +100,8 @@ def test_the_form_keeps_a_password_and_never_shows_it(client: Any) -> None:
     assert "s3cret" not in repr(row) + str(row)
 
 
-def test_a_database_is_for_who_is_named_and_for_superusers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "settings", connections.settings)  # what is registered here goes again
+def test_only_listed_users_listed_groups_and_superusers_may_use_a_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "settings", connections.settings)  # undoes this test's registrations
     row = Database.objects.create(**FORM)
     users = {name: User.objects.create_user(name) for name in ("alice", "bob", "mallory")}
     group = Group.objects.create(name="billers")

@@ -1,4 +1,4 @@
-"""The documentation that the web server shows: what an error's `type` leads to, and no link that leads nowhere."""
+"""The web server serves the documentation. Every link in it works, and so does the `type` of every error."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ def test_pictures_and_examples_are_sent_as_they_are(client: Any) -> None:
         "architecture/../../manage.py", "/etc/passwd", "%2fetc%2fpasswd", "errors%00", "./errors",
     ],
 )  # fmt: skip
-def test_nothing_else_has_an_address(client: Any, name: str) -> None:
+def test_other_paths_are_not_found(client: Any, name: str) -> None:
     assert client.get(f"/docs/{name}").status_code == 404
 
 
-def test_a_page_is_read_and_nothing_else(client: Any) -> None:
+def test_a_page_refuses_post(client: Any) -> None:
     assert client.post("/docs/errors").status_code == 405
 
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document is valid, complete, and open; its page takes everything from this server."""
+"""The OpenAPI document is valid, complete and public. Its page loads everything from this server."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ assert all(answer == answers[0] for answer in answers)
 
 
 def test_many_first_requests_at_once_get_the_whole_document() -> None:
-    """In a new process: what the libraries set up at their first use is there in this one."""
+    """Runs in a new process, because this one has already initialized the libraries."""
     run = subprocess.run([sys.executable, "-c", AT_ONCE], cwd=ROOT, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stderr[-3_000:]
 
@@ -75,7 +75,7 @@ def test_every_verb_is_described_with_the_methods_that_it_takes(told: dict[str, 
             assert (path, set(methods)) == (path, taken)
 
 
-def test_every_path_of_the_api_names_the_errors_that_each_has(told: dict[str, Any]) -> None:
+def test_every_operation_lists_the_common_errors(told: dict[str, Any]) -> None:
     for path, _, operation in operations(told):
         if path in OPEN:
             assert operation["security"] == [{}]
@@ -91,7 +91,7 @@ def test_every_status_and_code_of_the_table_has_its_answer_with_an_example(told:
     answers = told["components"]["responses"]
     assert set(answers) == {f"Error{row.status}" for row in errors.TABLE.values()}
     shown = {code for answer in answers.values() for code in answer["content"][errors.PROBLEM]["examples"]}
-    # Nobody is ever told that results were lost: the answer says so itself.
+    # Lost results are never reported as an error. The successful answer has a flag for them.
     assert shown == set(errors.TABLE) - {"results_lost"}
     for answer in answers.values():
         content = answer["content"][errors.PROBLEM]
@@ -101,14 +101,14 @@ def test_every_status_and_code_of_the_table_has_its_answer_with_an_example(told:
 
 
 @pytest.mark.parametrize("info", PROBLEMS, ids=lambda info: info.code)
-def test_an_example_of_an_error_says_what_its_class_says(info: ErrorInfo) -> None:
+def test_an_error_example_agrees_with_its_class(info: ErrorInfo) -> None:
     from nodes.errors import StoreError
 
     known = type(StoreError.of(info))
     assert (info.outcome, info.retryable) == (known.outcome, known.retryable) or known is StoreError
 
 
-def test_every_reference_leads_somewhere(told: dict[str, Any]) -> None:
+def test_every_reference_resolves(told: dict[str, Any]) -> None:
     def references(value: Any) -> list[str]:
         if isinstance(value, dict):
             own = [value["$ref"]] if isinstance(value.get("$ref"), str) else []
@@ -132,7 +132,7 @@ def test_every_reference_leads_somewhere(told: dict[str, Any]) -> None:
     assert linked <= names
 
 
-def test_every_shape_is_json_schema() -> None:
+def test_every_schema_is_valid_json_schema() -> None:
     for name in SCHEMAS:
         Draft202012Validator.check_schema(SCHEMAS[name])
 
@@ -146,7 +146,7 @@ def test_the_document_refuses_what_the_api_refuses(body: Any, api: Any, cluster:
     assert api.post("/api/v1/transactions", body, content_type="application/json").status_code == 400
 
 
-def test_the_answers_of_the_store_fit(api: Any, cluster: FakeCluster) -> None:
+def test_responses_match_their_schemas(api: Any, cluster: FakeCluster) -> None:
     body = {"statements": [{"sql": "SELECT 1"}]}
     fitting("Reply").validate(api.post("/api/v1/transactions", body, content_type="application/json").json())
     for path, name in (
@@ -163,7 +163,7 @@ def test_the_document_is_built_once() -> None:
     assert document() is document()
 
 
-def test_the_page_needs_no_token_and_nothing_from_elsewhere(client: Any) -> None:
+def test_the_page_needs_no_token_and_no_other_host(client: Any) -> None:
     page = client.get("/api/docs/")
     assert page.status_code == 200
     text = page.content.decode()

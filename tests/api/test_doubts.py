@@ -1,4 +1,4 @@
-"""The admin's page of what is in doubt, and of resolving it: who may, what is asked, what the log keeps."""
+"""Tests the admin pages that list and resolve in-doubt transactions, with their permissions and the audit log."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def in_doubt(decision: Decision | None = None, waiting: int = 1) -> Transactions
     return Transactions([one], "", {1: 1}, [3])
 
 
-def test_the_page_has_participants_votes_locks_who_waits_and_that_nothing_is_decided(
+def test_the_page_shows_participants_votes_locks_waiters_and_the_missing_decision(
     operator: Any, cluster: FakeCluster
 ) -> None:
     cluster.answers["transactions"] = in_doubt(waiting=4)
@@ -65,7 +65,7 @@ def test_the_page_has_participants_votes_locks_who_waits_and_that_nothing_is_dec
     assert text_of(operator.get(f"{PAGE}live/")) in text
 
 
-def test_a_decision_is_shown_with_its_ballot_slot_and_who_holds_it(operator: Any, cluster: FakeCluster) -> None:
+def test_a_decision_is_shown_with_its_ballot_slot_and_replicas(operator: Any, cluster: FakeCluster) -> None:
     known = Decision("c1", True, 77, "", "3.n2", 41, [1, 3], [1, 2, 3])
     cluster.answers["transactions"] = in_doubt(known)
     assert "commit at 77, by c1, in ballot 3.n2, slot 41; applied by n1, n3, of n1, n2, n3" in text_of(
@@ -77,7 +77,7 @@ def test_a_decision_is_shown_with_its_ballot_slot_and_who_holds_it(operator: Any
     assert words in text_of(operator.get(PAGE))
 
 
-def test_where_nothing_is_in_doubt_the_page_says_so(operator: Any, cluster: FakeCluster) -> None:
+def test_the_page_says_when_nothing_is_in_doubt(operator: Any, cluster: FakeCluster) -> None:
     assert "Nothing is in doubt" in text_of(operator.get(PAGE))
     cluster.answers["transactions"] = Unavailable("no node answers")
     answer = operator.get(PAGE)
@@ -89,7 +89,7 @@ DATABASES = f"{PAGE}databases/"
 
 
 def late(count: int) -> list[list[Any]]:
-    """Rows of databases that have waited for a minute."""
+    """Returns rows for databases that have waited for a minute."""
     decided = timezone.now() - timedelta(seconds=60)
     return [[KEY, f"billing{number}", decided - timedelta(seconds=1), decided] for number in range(count)]
 
@@ -106,7 +106,7 @@ def test_databases_that_have_not_committed_are_listed_with_what_to_do(operator: 
     assert (timezone.now() - before >= timedelta(seconds=5), most) == (True, 26)
 
 
-def test_where_no_database_waits_nothing_is_said(operator: Any, cluster: FakeCluster) -> None:
+def test_the_section_is_empty_when_no_database_waits(operator: Any, cluster: FakeCluster) -> None:
     assert text_of(operator.get(DATABASES)).strip() == ""
     cluster.answers["query"] = BadRequest('relation "txstore_decisions" does not exist', sqlstate="42P01")
     assert text_of(operator.get(DATABASES)).strip() == ""
@@ -122,7 +122,7 @@ def test_staff_that_may_not_read_the_store_sees_databases_without_ids(client: An
     assert ("billing0" in answer, KEY in answer) == (True, False)
 
 
-def test_who_is_no_operator_sees_the_page_and_resolves_nothing(client: Any, cluster: FakeCluster) -> None:
+def test_only_operators_can_resolve_a_transaction(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["transactions"] = in_doubt()
     assert client.get(PAGE).status_code == 302
     client.force_login(user("writers", is_staff=True))
@@ -133,7 +133,7 @@ def test_who_is_no_operator_sees_the_page_and_resolves_nothing(client: Any, clus
     assert not Operation.objects.exists()
 
 
-def test_resolving_is_asked_once_more_and_is_the_fence(operator: Any, cluster: FakeCluster) -> None:
+def test_resolving_asks_for_confirmation_and_fences_the_transaction(operator: Any, cluster: FakeCluster) -> None:
     text = text_of(operator.get(RESOLVE))
     assert "home group, c1, for its decision" in text
     assert "c1 decides abort. The transaction can then never commit" in text
@@ -148,7 +148,7 @@ def test_resolving_is_asked_once_more_and_is_the_fence(operator: Any, cluster: F
     )  # fmt: skip
 
 
-def test_what_was_committed_is_told_as_that(operator: Any, cluster: FakeCluster) -> None:
+def test_resolving_a_committed_transaction_reports_its_commit(operator: Any, cluster: FakeCluster) -> None:
     cluster.answers["fence"] = Fate(TXN, "committed", "happened", 77)
     assert f"{TXN} was committed at 77" in text_of(operator.post(RESOLVE, follow=True))
     assert Operation.objects.get().words == "committed"
@@ -161,7 +161,7 @@ def test_what_was_committed_is_told_as_that(operator: Any, cluster: FakeCluster)
         (NotFound("the id was minted by another cluster"), "minted by another cluster"),
     ],
 )
-def test_what_did_not_work_is_told_and_logged(operator: Any, cluster: FakeCluster, error: Any, words: str) -> None:
+def test_a_failure_to_resolve_is_shown_and_logged(operator: Any, cluster: FakeCluster, error: Any, words: str) -> None:
     cluster.answers["fence"] = error
     assert words in text_of(operator.post(RESOLVE, follow=True))
     row = Operation.objects.get()
@@ -169,7 +169,7 @@ def test_what_did_not_work_is_told_and_logged(operator: Any, cluster: FakeCluste
 
 
 @pytest.mark.parametrize("id", ["t1", KEY, "x" * 41])
-def test_what_is_no_id_is_not_found(operator: Any, cluster: FakeCluster, id: str) -> None:
+def test_a_malformed_id_is_not_found(operator: Any, cluster: FakeCluster, id: str) -> None:
     for method in ("get", "post"):
         assert getattr(operator, method)(f"{PAGE}{id}/resolve/").status_code == 404
     assert cluster.asked == []

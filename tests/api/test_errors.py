@@ -1,4 +1,4 @@
-"""Every error of the store, of the framework and of the server comes as problem+json and says whether it happened."""
+"""Every error of the store, the framework or the server is sent as problem+json and states the outcome."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def post(api: Any, path: str = "/api/v1/transactions", data: Any = ONE, **header
 
 
 def check_problem(response: Any, status: int, code: str) -> dict[str, Any]:
-    """Is it the problem+json that every error has to be? Its body."""
+    """Asserts that the response is a complete problem+json document, and returns its body."""
     assert response.status_code == status, response.content
     assert response["Content-Type"] == "application/problem+json"
     body: dict[str, Any] = response.json()
@@ -48,11 +48,11 @@ def test_each_store_error_has_the_status_that_its_class_names(
     assert body["transaction"] == TXN
 
 
-def test_the_table_has_no_other_status_than_the_classes() -> None:
+def test_the_error_table_and_the_classes_agree_on_statuses() -> None:
     assert {cls.code: TABLE[cls.code].status for cls in STORE_ERRORS} == {cls.code: cls.status for cls in STORE_ERRORS}
 
 
-def test_unavailable_says_when_to_come_back(api: Any, cluster: FakeCluster) -> None:
+def test_unavailable_sets_retry_after(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["submit"] = store_errors.Unavailable("no quorum")
     response = post(api)
     assert response["Retry-After"] == "1"
@@ -64,14 +64,14 @@ def test_an_unknown_outcome_says_where_to_ask(api: Any, cluster: FakeCluster) ->
     assert post(api)["Location"] == f"/api/v1/transactions/{TXN}"
 
 
-def test_an_unknown_outcome_without_an_id_names_no_place(api: Any, cluster: FakeCluster) -> None:
+def test_an_unknown_outcome_without_an_id_has_no_location(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["submit"] = store_errors.OutcomeUnknown("lost")
     response = post(api)
     assert "Location" not in response
     assert "transaction" not in response.json()
 
 
-def test_a_conflict_names_what_it_lost_to(api: Any, cluster: FakeCluster) -> None:
+def test_a_conflict_names_the_winning_transaction(api: Any, cluster: FakeCluster) -> None:
     moment = datetime(2026, 1, 2, tzinfo=UTC)
     key = [2, 2**60, "a", True, math.nan, b"ab", moment]
     lost_to = ConflictInfo(TXN, "accounts", key, 12, "wounded", "try again")
@@ -99,28 +99,32 @@ def test_a_code_of_a_newer_node_is_internal_and_keeps_its_outcome() -> None:
     assert body["type"] == "/docs/errors#internal"
 
 
-def test_a_fault_in_a_verb_tells_no_trace_and_no_outcome(api: Any, cluster: FakeCluster) -> None:
+def test_a_crash_during_a_write_hides_its_details_and_leaves_the_outcome_unknown(
+    api: Any, cluster: FakeCluster
+) -> None:
     cluster.answers["submit"] = ZeroDivisionError("a secret")
     response = post(api)
     assert check_problem(response, 500, "internal")["outcome"] == "unknown"
     assert b"secret" not in response.content
 
 
-def test_a_fault_in_a_question_changed_nothing(api: Any, cluster: FakeCluster) -> None:
+def test_a_crash_during_a_read_reports_that_nothing_happened(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = ZeroDivisionError()
     assert check_problem(api.get("/api/v1/cluster"), 500, "internal")["outcome"] == "did_not_happen"
 
 
 @pytest.mark.parametrize("header", ["", "Bearer", "Bearer wrong", "Basic dDp0", "Bearer \xff", "Token the-token"])
 @pytest.mark.parametrize("path", ["/api/v1/transactions", f"/api/v1/transactions/{TXN}/fence"])
-def test_without_the_token_nothing_is_asked(client: Any, cluster: FakeCluster, header: str, path: str) -> None:
+def test_a_request_without_the_token_never_reaches_the_store(
+    client: Any, cluster: FakeCluster, header: str, path: str
+) -> None:
     response = post(client, path, HTTP_AUTHORIZATION=header)
     check_problem(response, 401, "unauthenticated")
     assert response["WWW-Authenticate"].startswith("Bearer")
     assert cluster.asked == []
 
 
-def test_the_word_bearer_may_be_written_small(client: Any, cluster: FakeCluster) -> None:
+def test_the_word_bearer_may_be_lowercase(client: Any, cluster: FakeCluster) -> None:
     assert client.get("/api/v1/cluster", HTTP_AUTHORIZATION="bearer the-token-of-this-test").status_code == 200
 
 
@@ -140,7 +144,7 @@ def test_an_unknown_path_is_a_problem(api: Any, path: str, method: str) -> None:
         ("post", "/api/v1/cluster"),
     ],
 )
-def test_a_wrong_method_is_told_the_right_ones(api: Any, cluster: FakeCluster, method: str, path: str) -> None:
+def test_a_wrong_method_gets_an_allow_header(api: Any, cluster: FakeCluster, method: str, path: str) -> None:
     response = getattr(api, method)(path)
     check_problem(response, 405, "method_not_allowed")
     assert response["Allow"]
@@ -149,7 +153,7 @@ def test_a_wrong_method_is_told_the_right_ones(api: Any, cluster: FakeCluster, m
 @pytest.mark.parametrize(
     "kind", ["text/plain", "application/x-www-form-urlencoded", "application/json; charset=utf-16"]
 )
-def test_a_body_that_is_not_json_by_its_header_is_refused(api: Any, cluster: FakeCluster, kind: str) -> None:
+def test_a_content_type_other_than_json_is_refused(api: Any, cluster: FakeCluster, kind: str) -> None:
     response = api.generic("POST", "/api/v1/transactions", b'{"statements": []}', content_type=kind)
     check_problem(response, 415, "unsupported_media_type")
 
@@ -163,7 +167,7 @@ def test_a_foreign_host_is_a_problem(api: Any, cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("path", ["/api/v1/tables", "/api/v1/health", "/api/docs/"])
-def test_more_parameters_than_are_read_are_a_problem_and_no_fault(
+def test_too_many_query_parameters_give_400_and_no_log_entry(
     api: Any, cluster: FakeCluster, caplog: pytest.LogCaptureFixture, path: str
 ) -> None:
     many = "&".join(f"a{number}=1" for number in range(3_000))
@@ -179,14 +183,14 @@ def test_more_parameters_than_are_read_are_a_problem_and_no_fault(
     ],
     ids=["many parameters", "no form"],
 )
-def test_what_a_stranger_sends_to_a_page_leaves_no_trace_in_the_log(
+def test_a_malformed_anonymous_request_is_not_logged(
     api: Any, caplog: pytest.LogCaptureFixture, method: str, path: str, kind: str
 ) -> None:
     assert api.generic(method, path, b"x", content_type=kind).status_code == 400
     assert caplog.records == []
 
 
-def test_the_page_of_the_document_refuses_a_method_as_every_path(api: Any) -> None:
+def test_the_api_docs_page_refuses_a_wrong_method_like_any_other_path(api: Any) -> None:
     check_problem(api.post("/api/docs/"), 405, "method_not_allowed")
 
 

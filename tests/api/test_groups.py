@@ -1,4 +1,4 @@
-"""Who leads a group, over REST and on its admin page: who may say so, what is refused, what the log keeps."""
+"""Tests leader transfer over REST and in the admin, with its permissions, refusals and audit log."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def put(client: Any, asker: User, body: Any, path: str = PATH) -> Any:
 
 
 @pytest.mark.parametrize("who", [{"groups": ["operators"]}, {"groups": [], "is_superuser": True}], ids=str)
-def test_an_operator_says_who_leads_and_the_log_has_it(client: Any, cluster: FakeCluster, who: dict[str, Any]) -> None:
+def test_an_operator_transfers_leadership_and_it_is_logged(
+    client: Any, cluster: FakeCluster, who: dict[str, Any]
+) -> None:
     answer = put(client, user(*who.pop("groups"), **who), {"node": 2})
     assert (answer.status_code, answer.json()) == (200, {"group": "s1", "leader": 2, "epoch": 7})
     assert cluster.asked == [("transfer_leader", ("s1", 2))]
@@ -37,7 +39,7 @@ def test_an_operator_says_who_leads_and_the_log_has_it(client: Any, cluster: Fak
 
 
 @pytest.mark.parametrize("groups", [[], ["readers"], ["writers"]], ids=str)
-def test_who_is_no_operator_may_not(client: Any, cluster: FakeCluster, groups: list[str]) -> None:
+def test_only_operators_may_transfer_leadership(client: Any, cluster: FakeCluster, groups: list[str]) -> None:
     assert "operators" in check_problem(put(client, user(*groups), {"node": 2}), 403, "forbidden")["detail"]
     assert cluster.asked == []
     assert not Operation.objects.exists()
@@ -47,7 +49,7 @@ def test_who_is_no_operator_may_not(client: Any, cluster: FakeCluster, groups: l
     "body", [{}, {"node": "n2"}, {"node": 0}, {"node": 256}, {"node": True}, {"node": 2, "now": 1}, [2],
              {"node": 2, "timeout_ms": 0}],
 )  # fmt: skip
-def test_what_is_no_choice_is_refused(client: Any, cluster: FakeCluster, body: Any) -> None:
+def test_an_invalid_body_is_refused(client: Any, cluster: FakeCluster, body: Any) -> None:
     check_problem(put(client, user("operators"), body), 400, "bad_request")
     assert cluster.asked == []
     assert not Operation.objects.exists()
@@ -62,7 +64,7 @@ def test_what_is_no_choice_is_refused(client: Any, cluster: FakeCluster, body: A
     ],
     ids=str,
 )
-def test_what_the_cluster_refuses_is_told_and_logged(
+def test_a_refusal_by_the_cluster_is_reported_and_logged(
     client: Any, cluster: FakeCluster, error: Any, status: int, code: str
 ) -> None:
     cluster.answers["transfer_leader"] = error
@@ -110,7 +112,7 @@ def test_the_page_is_for_operators(client: Any, cluster: FakeCluster, groups: li
     assert cluster.asked == []
 
 
-def test_a_group_or_node_that_is_none_is_not_found(client: Any, cluster: FakeCluster) -> None:
+def test_an_unknown_group_or_malformed_node_is_not_found(client: Any, cluster: FakeCluster) -> None:
     client.force_login(user("operators", is_staff=True))
     assert client.get("/admin/cluster/groups/s99/").status_code == 404
     assert client.post("/admin/cluster/groups/s1/", {"node": "n2"}).status_code == 404

@@ -1,4 +1,4 @@
-"""The watch over REST: its state, its flips in pages, and what it refuses."""
+"""Tests the REST endpoints for health, flips and alerts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def flips() -> list[int]:
-    """Seven flips: n1 and n2 in turn, then one of the canary; their ids, newest first."""
+    """Creates six flips that alternate between n1 and n2, then one for the canary. Returns their ids, newest first."""
     rows = [("node_answers", f"n{number % 2 + 1}") for number in range(6)] + [("canary", "cluster")]
     return [
         Flip.objects.create(
@@ -38,7 +38,7 @@ def flips() -> list[int]:
     ][::-1]
 
 
-def test_health_tells_every_check_and_its_subjects(api, cluster):
+def test_health_reports_every_check_and_its_subjects(api, cluster):
     at = timezone.now()
     record(Run("1", "disk_space", at, 3), [Sample("n1", "ok", "n1 has 9 MiB free", 9.0)], 2)
     answer = api.get(PATH)
@@ -55,7 +55,7 @@ def test_health_tells_every_check_and_its_subjects(api, cluster):
     ]
 
 
-def test_flips_come_newest_first_in_pages_that_lead_to_each_other(api, flips):
+def test_flips_are_paginated_newest_first(api, flips):
     seen, page_path = [], f"{PATH}/flips?limit=3"
     sizes = []
     while page_path:
@@ -66,7 +66,7 @@ def test_flips_come_newest_first_in_pages_that_lead_to_each_other(api, flips):
     assert (seen, sizes) == (flips, [3, 3, 1])
 
 
-def test_a_last_page_that_is_full_leads_nowhere(api, flips):
+def test_a_full_last_page_has_no_next_page(api, flips):
     assert api.get(f"{PATH}/flips?limit=7").json()["next"] is None
 
 
@@ -100,14 +100,14 @@ def test_flips_are_filtered_by_check_and_subject_on_every_page(api, flips):
         "page=2",
     ],
 )  # fmt: skip
-def test_what_is_no_question_is_refused_in_words(api, query):
+def test_an_invalid_query_is_refused(api, query):
     answer = api.get(f"{PATH}/flips?{query}")
     assert (answer.status_code, answer.json()["code"]) == (400, "bad_request")
     assert answer["content-type"] == "application/problem+json"
 
 
 @pytest.mark.parametrize("path", [PATH, f"{PATH}/flips"])
-def test_it_takes_a_token_and_only_get(api, client, path):
+def test_the_endpoints_need_a_token_and_allow_only_get(api, client, path):
     assert api.get(path).status_code == 200
     assert api.post(path).status_code == 405
     del client.defaults["HTTP_AUTHORIZATION"]
@@ -118,7 +118,7 @@ def test_health_takes_no_parameters(api):
     assert api.get(f"{PATH}?check=canary").status_code == 400
 
 
-def test_its_answers_are_described_for_openapi():
+def test_openapi_describes_the_responses():
     views = {PATH: health.HealthView, f"{PATH}/flips": health.FlipsView}
     patterns = [path(address[1:], view.as_view()) for address, view in views.items()]
     paths = SchemaGenerator(patterns=patterns).get_schema(public=True)["paths"]

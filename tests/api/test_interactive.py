@@ -1,4 +1,4 @@
-"""The verbs of an interactive transaction: what they hand to the store, and how its answers read in JSON."""
+"""Tests what the endpoints of interactive transactions send to the store, and the JSON that they return."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PATH = "/api/v1/transactions"
 OPEN = f"{PATH}/{TXN}"
 AGE = "0123456789abcdef" * 4
 RUN = {"statements": [{"sql": "SELECT 1"}]}
-# path -> a body that it takes
+# path -> a valid body
 VERBS: dict[str, dict[str, Any]] = {
     "statements": RUN,
     "commit": {},
@@ -40,10 +40,10 @@ def fits(name: str, body: Any) -> Any:
     return body
 
 
-# -- the beginning
+# -- begin
 
 
-def test_one_is_begun_and_says_where_it_is_and_how_long_it_lives(api: Any, cluster: FakeCluster) -> None:
+def test_begin_returns_the_location_and_the_lifetime(api: Any, cluster: FakeCluster) -> None:
     before = datetime.now(UTC)
     answer = post(api, PATH, {"mode": "interactive"})
     assert (answer.status_code, answer["Location"]) == (201, OPEN)
@@ -54,7 +54,7 @@ def test_one_is_begun_and_says_where_it_is_and_how_long_it_lives(api: Any, clust
     assert cluster.asked == [("begin", (10.0, ""))]
 
 
-def test_one_is_begun_with_an_age_and_in_a_time(api: Any, cluster: FakeCluster) -> None:
+def test_begin_accepts_an_age_and_a_timeout(api: Any, cluster: FakeCluster) -> None:
     body = fits("Transaction", {"mode": "interactive", "age": AGE, "timeout_ms": 500})
     assert post(api, PATH, body).status_code == 201
     assert cluster.asked == [("begin", (0.5, AGE))]
@@ -76,12 +76,12 @@ def test_one_is_begun_with_an_age_and_in_a_time(api: Any, cluster: FakeCluster) 
     ],
     ids=str,
 )
-def test_what_does_not_go_with_it_is_refused(api: Any, cluster: FakeCluster, field: dict[str, Any]) -> None:
+def test_begin_refuses_invalid_fields(api: Any, cluster: FakeCluster, field: dict[str, Any]) -> None:
     check_problem(post(api, PATH, {"mode": "interactive", **field}), 400, "bad_request")
     assert cluster.asked == []
 
 
-def test_it_takes_no_key(api: Any, cluster: FakeCluster) -> None:
+def test_an_idempotency_key_is_refused(api: Any, cluster: FakeCluster) -> None:
     answer = post(api, PATH, {"mode": "interactive"}, HTTP_IDEMPOTENCY_KEY=KEY)
     assert "Idempotency-Key" in check_problem(answer, 400, "bad_request")["detail"]
     for verb, body in VERBS.items():
@@ -89,12 +89,12 @@ def test_it_takes_no_key(api: Any, cluster: FakeCluster) -> None:
     assert cluster.asked == []
 
 
-def test_one_shot_may_be_stated(api: Any, cluster: FakeCluster) -> None:
+def test_the_one_shot_mode_may_be_given_explicitly(api: Any, cluster: FakeCluster) -> None:
     assert post(api, PATH, fits("Transaction", {**RUN, "mode": "one-shot"})).status_code == 200
     assert [name for name, _ in cluster.asked] == ["submit"]
 
 
-# -- what is asked in it
+# -- calls within a transaction
 
 
 def test_statements_are_run_and_answered(api: Any, cluster: FakeCluster) -> None:
@@ -112,7 +112,7 @@ def test_statements_are_run_and_answered(api: Any, cluster: FakeCluster) -> None
     assert cluster.asked == [("run", (TXN, 0.7, [Statement("SELECT b", [1], 1, True), Statement("X", from_json=True)]))]
 
 
-def test_a_commit_is_answered_as_a_one_shot_transaction_is(api: Any, cluster: FakeCluster) -> None:
+def test_a_commit_gets_the_same_reply_as_a_one_shot_transaction(api: Any, cluster: FakeCluster) -> None:
     answer = post(api, f"{OPEN}/commit", {"timeout_ms": 2_000})
     body = fits("Reply", answer.json())
     assert (answer.status_code, body["state"], body["commit_ts"]) == (200, "committed", str(5 << 16))
@@ -130,24 +130,24 @@ def test_a_rollback_and_savepoints_are_answered_with_the_state(api: Any, cluster
     ]
 
 
-def test_an_empty_body_is_one_without_fields(api: Any, cluster: FakeCluster) -> None:
+def test_an_empty_body_counts_as_an_empty_object(api: Any, cluster: FakeCluster) -> None:
     for verb in ("commit", "rollback", "savepoints/here/rollback"):
         assert api.generic("POST", f"{OPEN}/{verb}", b"", content_type="").status_code == 200
 
 
 @pytest.mark.parametrize("name", ["", "1a", "a b", "a\0", "é", "a" * 64, None, 5, "a\n"])
-def test_a_savepoint_has_a_name_like_a_column(api: Any, cluster: FakeCluster, name: Any) -> None:
+def test_a_savepoint_name_must_be_an_identifier(api: Any, cluster: FakeCluster, name: Any) -> None:
     check_problem(post(api, f"{OPEN}/savepoints", {"name": name}), 400, "bad_request")
     assert cluster.asked == []
 
 
-def test_a_name_that_no_savepoint_has_is_not_found(api: Any, cluster: FakeCluster) -> None:
+def test_a_malformed_savepoint_name_is_not_found(api: Any, cluster: FakeCluster) -> None:
     check_problem(post(api, f"{OPEN}/savepoints/a%20b/rollback"), 404, "not_found")
     assert cluster.asked == []
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_what_is_not_known_is_refused(api: Any, cluster: FakeCluster, verb: str) -> None:
+def test_unknown_fields_and_parameters_are_refused(api: Any, cluster: FakeCluster, verb: str) -> None:
     for body in ({**VERBS[verb], "read_only": True}, [], None):
         if body is not None or verb in ("statements", "savepoints"):
             check_problem(post(api, f"{OPEN}/{verb}", body), 400, "bad_request")
@@ -156,7 +156,7 @@ def test_what_is_not_known_is_refused(api: Any, cluster: FakeCluster, verb: str)
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_key_is_no_open_transaction(api: Any, cluster: FakeCluster, verb: str) -> None:
+def test_a_key_does_not_identify_an_open_transaction(api: Any, cluster: FakeCluster, verb: str) -> None:
     check_problem(post(api, f"{PATH}/{KEY}/{verb}", VERBS[verb]), 404, "not_found")
     assert cluster.asked == []
 
@@ -164,7 +164,7 @@ def test_a_key_is_no_open_transaction(api: Any, cluster: FakeCluster, verb: str)
 # -- errors
 
 
-def test_a_verb_that_does_not_fit_the_state_is_a_conflict_of_states(api: Any, cluster: FakeCluster) -> None:
+def test_a_call_on_a_closed_transaction_gives_409(api: Any, cluster: FakeCluster) -> None:
     gone = TransactionAborted("no such transaction is open", sqlstate="25P01", transaction=TXN)
     for name in ("run", "commit", "rollback", "savepoint", "rollback_to"):
         cluster.answers[name] = gone
@@ -182,9 +182,9 @@ def test_a_verb_that_does_not_fit_the_state_is_a_conflict_of_states(api: Any, cl
             "the transaction is committed: it is not open any more", sqlstate="25P01", outcome="happened"
         ),
     ],
-    ids=["one that may go back", "one that may be tried again", "one that is committed"],
+    ids=["failed statement", "retryable", "committed"],
 )
-def test_no_title_says_that_a_transaction_is_lost_which_is_not(
+def test_the_title_of_aborted_does_not_claim_that_the_transaction_is_lost(
     api: Any, cluster: FakeCluster, error: TransactionAborted
 ) -> None:
     cluster.answers["run"] = error
@@ -192,13 +192,13 @@ def test_no_title_says_that_a_transaction_is_lost_which_is_not(
     assert title == "The transaction cannot go on"
 
 
-def test_a_lost_transaction_names_its_age(api: Any, cluster: FakeCluster) -> None:
+def test_a_conflict_carries_the_age_of_the_transaction(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["run"] = Conflict("lost to an older transaction", detail={"age": AGE})
     problem = fits("Problem", check_problem(post(api, f"{OPEN}/statements", RUN), 409, "conflict"))
     assert (problem["age"], problem["retryable"]) == (AGE, True)
 
 
-def test_a_lost_statement_and_a_lost_commit_are_told_apart(api: Any, cluster: FakeCluster) -> None:
+def test_a_lost_statement_and_a_lost_commit_give_different_errors(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["run"] = Unavailable("the answer was lost: roll it back", retryable=False)
     cluster.answers["commit"] = OutcomeUnknown("the answer was lost", transaction=TXN)
     problem = check_problem(post(api, f"{OPEN}/statements", RUN), 503, "unavailable")
@@ -208,12 +208,12 @@ def test_a_lost_statement_and_a_lost_commit_are_told_apart(api: Any, cluster: Fa
     assert answer["Location"] == OPEN
 
 
-def test_a_savepoint_that_is_none_is_told_so(api: Any, cluster: FakeCluster) -> None:
+def test_an_unknown_savepoint_gives_3b001(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["rollback_to"] = BadRequest("there is none", sqlstate="3B001")
     assert check_problem(post(api, f"{OPEN}/savepoints/b/rollback"), 400, "bad_request")["sqlstate"] == "3B001"
 
 
-# -- who may
+# -- permissions
 
 
 def as_user(client: Any, group: str) -> Any:
@@ -223,7 +223,7 @@ def as_user(client: Any, group: str) -> Any:
     return client
 
 
-def test_who_may_only_read_may_not_begin_one_nor_act_in_one(client: Any, cluster: FakeCluster) -> None:
+def test_a_reader_may_not_use_interactive_transactions(client: Any, cluster: FakeCluster) -> None:
     api = as_user(client, "readers")
     check_problem(post(api, PATH, {"mode": "interactive"}), 403, "forbidden")
     for verb, body in VERBS.items():
@@ -231,7 +231,7 @@ def test_who_may_only_read_may_not_begin_one_nor_act_in_one(client: Any, cluster
     assert cluster.asked == []
 
 
-def test_who_may_write_may(client: Any, cluster: FakeCluster) -> None:
+def test_a_writer_may_use_interactive_transactions(client: Any, cluster: FakeCluster) -> None:
     api = as_user(client, "writers")
     assert post(api, PATH, {"mode": "interactive"}).status_code == 201
     for verb, body in VERBS.items():

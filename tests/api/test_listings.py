@@ -1,4 +1,4 @@
-"""Tables and shards over REST, and the pages that every list has."""
+"""Tests the REST lists of tables and shards, and the pagination that all lists share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.api.conftest import FakeCluster
 from tests.api.test_errors import check_problem
 
 
-def test_a_table_is_shown_with_values_as_the_values_table_says(api: Any, cluster: FakeCluster) -> None:
+def test_a_table_is_shown_with_its_values_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:
     column = {"name": "id", "type": "BIGINT", "nullable": False, "has_default": True, "default": str(2**60)}
     column["default_is_now"] = False
     expected = {
@@ -29,12 +29,12 @@ def test_a_table_is_shown_with_values_as_the_values_table_says(api: Any, cluster
 
 
 @pytest.mark.parametrize(("path", "name"), [("a%2Fb", "a/b"), ("%C3%A9%20%22", 'é "'), ("a/b", "a/b"), ("%25", "%")])
-def test_a_table_of_any_name_is_asked_for_by_it(api: Any, cluster: FakeCluster, path: str, name: str) -> None:
+def test_a_table_name_may_contain_special_characters(api: Any, cluster: FakeCluster, path: str, name: str) -> None:
     assert api.get(f"/api/v1/tables/{path}").status_code == 200
     assert cluster.asked == [("table", name)]
 
 
-def test_a_table_that_is_not_there_is_not_found(api: Any, cluster: FakeCluster) -> None:
+def test_a_missing_table_is_not_found(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["table"] = NotFound('relation "b" does not exist', sqlstate="42P01")
     assert check_problem(api.get("/api/v1/tables/b"), 404, "not_found")["sqlstate"] == "42P01"
     check_problem(api.get("/api/v1/tables/a%00b"), 404, "not_found")
@@ -42,7 +42,7 @@ def test_a_table_that_is_not_there_is_not_found(api: Any, cluster: FakeCluster) 
     assert cluster.asked == [("table", "b")]
 
 
-def test_a_list_that_cannot_be_had_is_unavailable(api: Any, cluster: FakeCluster) -> None:
+def test_a_list_gives_503_when_the_store_is_unavailable(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["tables"] = Unavailable("s0 has no leader")
     check_problem(api.get("/api/v1/tables"), 503, "unavailable")
 
@@ -65,7 +65,7 @@ def test_shards_come_in_the_order_of_their_numbers(api: Any, cluster: FakeCluste
     assert api.get("/api/v1/shards?after=s999").json() == {"results": [], "next": None}
 
 
-def test_the_next_page_is_named_by_the_last_entry_of_this_one(api: Any, cluster: FakeCluster) -> None:
+def test_the_next_page_starts_after_the_last_entry(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["tables"] = [Table(name, 1, [], [], []) for name in ("a", "b&c", "d")]
     page = api.get("/api/v1/tables?limit=2&after=Z").json()
     assert [table["name"] for table in page["results"]] == ["a", "b&c"]
@@ -80,10 +80,10 @@ def test_the_next_page_is_named_by_the_last_entry_of_this_one(api: Any, cluster:
     ["limit=0", "limit=1001", "limit=-1", "limit=", "limit=x", "limit=1.0", "limit=%C2%B2", "limit=" + "9" * 5000,
      "after=", "after=%00", "after=" + "x" * 1001, "limit=1&limit=2", "after=s1&after=s1", "offset=1", "page=2"],
 )  # fmt: skip
-def test_a_page_that_cannot_be_is_refused(api: Any, cluster: FakeCluster, path: str, query: str) -> None:
+def test_invalid_pagination_is_refused(api: Any, cluster: FakeCluster, path: str, query: str) -> None:
     check_problem(api.get(f"/api/v1/{path}?{query}"), 400, "bad_request")
     assert cluster.asked == []
 
 
-def test_a_shard_that_has_no_such_name_is_refused(api: Any, cluster: FakeCluster) -> None:
+def test_a_cursor_that_is_not_a_shard_name_is_refused(api: Any, cluster: FakeCluster) -> None:
     check_problem(api.get("/api/v1/shards?after=c1"), 400, "bad_request")

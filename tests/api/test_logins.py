@@ -38,13 +38,13 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @pytest.fixture(autouse=True)
 def olga(settings: Any) -> User:
-    settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]  # which takes no time
+    settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]  # a fast hasher
     return User.objects.create_user("olga", password=PASSWORD, is_staff=True)
 
 
 @pytest.fixture
 def hashed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Every password that was hashed; each takes nearly all of the time of an answer."""
+    """Records every password that is hashed. Hashing accounts for nearly all of a login's response time."""
     found: list[str] = []
     encode = MD5PasswordHasher.encode
 
@@ -73,13 +73,13 @@ def test_after_too_many_wrong_passwords_the_page_says_when_to_try_again(
     assert log_in(client, PASSWORD).status_code == 302
 
 
-def test_a_clock_that_is_put_back_keeps_nobody_out_for_longer(client: Any, clock: Clock) -> None:
+def test_setting_the_clock_back_does_not_extend_a_lockout(client: Any, clock: Clock) -> None:
     assert [log_in(client).status_code for _ in range(USER_AT_ADDRESS.most + 1)][-1] == 429
     clock.now -= 3_600
     assert log_in(client, PASSWORD).status_code == 302
 
 
-def test_right_passwords_are_never_too_many(client: Any) -> None:
+def test_correct_passwords_are_never_limited(client: Any) -> None:
     assert [log_in(client, PASSWORD).status_code for _ in range(2 * USER_AT_ADDRESS.most)] == [302] * 10
 
 
@@ -90,7 +90,7 @@ def test_an_attacker_at_one_address_does_not_stop_the_user_at_another(client: An
     assert log_in(client, PASSWORD, address="192.0.2.2").status_code == 302
 
 
-def test_whoever_tries_many_names_has_to_wait_too(client: Any, hashed: list[str]) -> None:
+def test_an_address_that_tries_many_names_is_limited(client: Any, hashed: list[str]) -> None:
     for number in range(ADDRESS.most):
         assert log_in(client, name=f"user{number}").status_code == 200
     assert log_in(client, PASSWORD).status_code == 429
@@ -107,7 +107,7 @@ def test_a_known_browser_can_log_in_while_many_addresses_attack_its_user(client:
     assert log_in(client, PASSWORD).status_code == 302
 
 
-def test_a_known_browser_has_a_limit_of_its_own_and_knows_one_user_only(client: Any) -> None:
+def test_a_known_browser_has_its_own_limit_for_one_user_only(client: Any) -> None:
     User.objects.create_user("bob", password=PASSWORD, is_staff=True)
     assert log_in(client, PASSWORD).status_code == 302
     client.post("/admin/logout/")
@@ -115,7 +115,7 @@ def test_a_known_browser_has_a_limit_of_its_own_and_knows_one_user_only(client: 
     assert [log_in(client, name="bob").status_code for _ in range(6)] == [200] * 5 + [429]
 
 
-def test_a_name_that_nobody_has_costs_the_same_and_is_told_the_same(client: Any, hashed: list[str]) -> None:
+def test_an_unknown_name_costs_the_same_and_gets_the_same_answer(client: Any, hashed: list[str]) -> None:
     User.objects.create_user("idle", password=PASSWORD, is_staff=True, is_active=False)
     User.objects.create_user("guest", password=PASSWORD)
     User.objects.create_user("robot", is_staff=True)
@@ -128,7 +128,7 @@ def test_a_name_that_nobody_has_costs_the_same_and_is_told_the_same(client: Any,
     assert told == {(True,) * USER_AT_ADDRESS.most + (False,)}
 
 
-def test_the_old_password_cannot_be_tried_out_in_an_open_session(client: Any, olga: User) -> None:
+def test_guessing_the_old_password_in_an_open_session_is_limited(client: Any, olga: User) -> None:
     client.force_login(olga)
     new = {"new_password1": "another-and-long", "new_password2": "another-and-long"}
     for _ in range(USER_AT_ADDRESS.most):
@@ -161,7 +161,7 @@ def test_a_forwarded_address_counts_only_behind_the_stated_number_of_proxies(cli
         ("", "", ""),
     ],
 )
-def test_an_address_is_told_for_all_that_one_machine_has(
+def test_all_addresses_of_one_machine_count_as_one(
     rf: Any, settings: Any, address: str, forwarded: str, found: str
 ) -> None:
     settings.PROXIES = 1
@@ -170,7 +170,7 @@ def test_an_address_is_told_for_all_that_one_machine_has(
 
 
 @pytest.mark.parametrize("text", ["-1", "many", "1.5", "10", "²"])
-def test_what_is_no_number_of_proxies_is_refused(text: str) -> None:
+def test_an_invalid_number_of_proxies_is_refused(text: str) -> None:
     with pytest.raises(ImproperlyConfigured, match="TXSTORE_PROXIES"):
         environment.proxies({"TXSTORE_PROXIES": text})
 

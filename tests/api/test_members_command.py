@@ -1,4 +1,4 @@
-"""`manage.py cluster members`, `add-node`, `remove-node`, `replace-node`: what they show, and how they wait."""
+"""Tests what `manage.py cluster members`, `add-node`, `remove-node` and `replace-node` print, and how they wait."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def gone() -> dict[str, Any]:
     return changing(leaving=[], gone=[2, 3], nodes=status()["nodes"][:1])
 
 
-def test_the_members_are_shown_with_what_each_is(cluster: FakeCluster) -> None:
+def test_members_shows_the_state_of_each_node(cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     printed = run("members")
     assert row(printed, "n1") == ["n1", "member", "127.0.0.1:7101", "yes", "2"]
@@ -42,7 +42,7 @@ def test_the_members_are_shown_with_what_each_is(cluster: FakeCluster) -> None:
     assert row(printed, "s0") == ["s0", "n1", "n1 n2", "n4"]
 
 
-def test_a_node_is_let_in_and_waited_for_until_it_serves(cluster: FakeCluster) -> None:
+def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
     waits = status() | {"waiting": [[4, "127.0.0.1:7104", "aa"]]}
     turns = [status(), waits, joining(up=False, ready=None), joining(ready=False), joining()]
     cluster.answers["status"] = turns
@@ -67,7 +67,7 @@ def test_a_node_is_let_in_and_waited_for_until_it_serves(cluster: FakeCluster) -
         (["replace-node", "n2", "n4"], ("replace_node", (2, 4)), "n2 leaves, n4 takes its place."),
     ],
 )  # fmt: skip
-def test_a_node_that_leaves_is_waited_for_until_it_is_gone(
+def test_the_command_waits_until_a_leaving_node_is_gone(
     cluster: FakeCluster, order: list[str], asked: Any, first: str
 ) -> None:
     empty = changing()
@@ -84,25 +84,25 @@ def test_a_node_that_leaves_is_waited_for_until_it_is_gone(
 
 
 @pytest.mark.parametrize("order", [["add-node", "n4"], ["remove-node", "n2"], ["replace-node", "n2", "n4"]])
-def test_who_does_not_wait_has_ordered_all_the_same(cluster: FakeCluster, order: list[str]) -> None:
+def test_no_wait_still_sends_the_order(cluster: FakeCluster, order: list[str]) -> None:
     run(*order, "--no-wait")
     assert [method for method, _ in cluster.asked] == [order[0].replace("-", "_")]
     assert Operation.objects.get().outcome == "happened"
 
 
-def test_what_is_gone_is_not_waited_for(cluster: FakeCluster) -> None:
+def test_the_command_does_not_wait_for_a_node_that_is_already_gone(cluster: FakeCluster) -> None:
     cluster.answers["remove_node"] = Nodes({}, [2])
     assert run("remove-node", "n2") == "n2 is gone.\n"
     assert len(cluster.asked) == 1
 
 
-def test_when_its_time_is_up_it_says_that_the_cluster_goes_on(cluster: FakeCluster) -> None:
+def test_a_timeout_says_that_the_cluster_continues(cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     with pytest.raises(CommandError, match=r"Not done after 0.01 s: n2 is still in .* continues by itself"):
         run("remove-node", "n2", "--timeout", "0.01")
 
 
-def test_ctrl_c_stops_the_waiting_alone_and_says_so(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_only_stops_the_waiting_and_says_so(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
 
@@ -112,7 +112,7 @@ def test_ctrl_c_stops_the_waiting_alone_and_says_so(cluster: FakeCluster, monkey
     assert stopped.value.returncode == progress.INTERRUPTED
 
 
-def test_a_refusal_is_told_logged_and_not_waited_for(cluster: FakeCluster) -> None:
+def test_a_refusal_is_reported_and_logged_without_waiting(cluster: FakeCluster) -> None:
     cluster.answers["add_node"] = NotFound("n4 has not asked to join")
     with pytest.raises(CommandError, match="has not asked"):
         run("add-node", "n4")

@@ -1,4 +1,4 @@
-"""The nodes over REST and on their admin page: who may say which there are, what is refused, what the log keeps."""
+"""Tests membership changes over REST and in the admin, with their permissions, refusals and audit log."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def ask(client: Any, method: str, path: str, body: Any = None, asker: User | Non
     return getattr(client, method)(f"{NODES}{path}", body, **headers)
 
 
-def test_the_list_says_of_each_node_what_it_is(client: Any, cluster: FakeCluster) -> None:
+def test_the_list_shows_the_state_of_each_node(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     listed = ask(client, "get", "", asker=user("readers")).json()["results"]
     assert [(each["node"], each["state"], each["successor"], each["up"]) for each in listed] == [
@@ -57,7 +57,7 @@ def test_the_list_says_of_each_node_what_it_is(client: Any, cluster: FakeCluster
         ("put", "/2/successor", {"node": 4}, ("replace_node", (2, 4)), "replace-node n2 n4", ("leaving", 4)),
     ],
 )  # fmt: skip
-def test_an_operator_says_which_nodes_there_are_and_the_log_has_it(
+def test_an_operator_changes_the_membership_and_it_is_logged(
     client: Any, cluster: FakeCluster, method: str, path: str, body: Any, asked: Any, logged: str, answer: Any
 ) -> None:
     told = ask(client, method, path, body)
@@ -68,14 +68,14 @@ def test_an_operator_says_which_nodes_there_are_and_the_log_has_it(
     assert (row.by, row.via, row.what, row.outcome) == ("olga", "REST", logged, "happened")
 
 
-def test_what_is_gone_already_is_told_so(client: Any, cluster: FakeCluster) -> None:
+def test_removing_a_removed_node_reports_that_it_is_gone(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["remove_node"] = Nodes({}, [2])
     assert ask(client, "delete", "/2").json() == {"node": 2, "state": "gone", "successor": None}
     assert Operation.objects.get().words == "is gone"
 
 
 @pytest.mark.parametrize("groups", [[], ["readers"], ["writers"]], ids=str)
-def test_who_is_no_operator_may_not(client: Any, cluster: FakeCluster, groups: list[str]) -> None:
+def test_only_operators_may_change_the_membership(client: Any, cluster: FakeCluster, groups: list[str]) -> None:
     asker = user(*groups)
     for method, path, body in (("put", "/4", {}), ("delete", "/2", None), ("put", "/2/successor", {"node": 4})):
         assert "operators" in check_problem(ask(client, method, path, body, asker), 403, "forbidden")["detail"]
@@ -99,7 +99,7 @@ def test_who_is_no_operator_may_not(client: Any, cluster: FakeCluster, groups: l
         ("put", "/2/successor", {"node": 256}, 400),
     ],
 )
-def test_what_is_no_order_is_refused(
+def test_an_invalid_order_is_refused(
     client: Any, cluster: FakeCluster, method: str, path: str, body: Any, status: int
 ) -> None:
     check_problem(ask(client, method, path, body), status, "bad_request" if status == 400 else "not_found")
@@ -117,7 +117,7 @@ def test_what_is_no_order_is_refused(
     ],
     ids=str,
 )
-def test_what_the_cluster_refuses_is_told_and_logged(
+def test_a_refusal_by_the_cluster_is_reported_and_logged(
     client: Any, cluster: FakeCluster, error: Any, status: int, code: str
 ) -> None:
     cluster.answers["remove_node"] = error
@@ -135,7 +135,7 @@ def text_of(answer: Any) -> str:
     return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", answer.content.decode()))
 
 
-def test_the_page_shows_who_is_there_who_waits_and_how_far_who_leaves_is(client: Any, cluster: FakeCluster) -> None:
+def test_the_page_shows_members_waiting_nodes_and_the_progress_of_a_removal(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     client.force_login(user("operators", is_staff=True))
     page = client.get(PAGE)
@@ -162,7 +162,7 @@ def test_a_page_on_which_nothing_changes_does_not_refresh_itself(client: Any, cl
     assert f"{PAGE}live/" not in client.get(PAGE).content.decode()
 
 
-def test_who_may_not_operate_sees_the_nodes_and_gives_no_orders(client: Any, cluster: FakeCluster) -> None:
+def test_a_reader_sees_the_nodes_but_cannot_change_them(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     client.force_login(user("readers", is_staff=True))
     shown = text_of(client.get(PAGE))
@@ -184,7 +184,7 @@ def test_a_visitor_sees_nothing(client: Any, cluster: FakeCluster) -> None:
     assert cluster.asked == []
 
 
-def test_the_second_page_says_what_will_happen(client: Any, cluster: FakeCluster) -> None:
+def test_the_confirmation_page_says_what_will_happen(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     client.force_login(user("operators", is_staff=True))
     shown = text_of(client.get(f"{PAGE}1/leave/?successor="))
@@ -208,7 +208,7 @@ def test_the_second_page_says_what_will_happen(client: Any, cluster: FakeCluster
          "n2 leaves, n4 takes its place."),
     ],
 )  # fmt: skip
-def test_an_order_on_the_page_is_given_told_and_logged(
+def test_an_order_from_the_page_is_sent_confirmed_and_logged(
     client: Any, cluster: FakeCluster, path: str, body: Any, asked: Any, logged: str, words: str
 ) -> None:
     client.force_login(user("operators", is_staff=True))
@@ -232,13 +232,13 @@ def test_a_refusal_and_a_silent_cluster_are_shown(client: Any, cluster: FakeClus
 
 
 @pytest.mark.parametrize("path", ["9/leave/", "5/leave/", "3/leave/", "1/leave/?successor=9", "1/leave/?successor=n2"])
-def test_who_is_not_there_cannot_leave(client: Any, cluster: FakeCluster, path: str) -> None:
+def test_the_removal_page_needs_existing_members(client: Any, cluster: FakeCluster, path: str) -> None:
     cluster.answers["status"] = changing()
     client.force_login(user("operators", is_staff=True))
     assert client.get(PAGE + path).status_code == 404
 
 
-def test_the_page_of_a_group_shows_who_learns(client: Any, cluster: FakeCluster) -> None:
+def test_the_page_of_a_group_shows_its_learners(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
     client.force_login(user("operators", is_staff=True))
     assert "n4 is copying the group" in text_of(client.get("/admin/cluster/groups/s0/"))

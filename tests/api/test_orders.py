@@ -1,4 +1,4 @@
-"""What operators order over REST, on its way to the worker: it is carried out once, or certainly not."""
+"""The worker carries out an operator's REST order at most once."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def olga() -> User:
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The numbers of orders that wait for a worker; the time for one is up at once."""
+    """Collects the ids of the orders that wait for a worker, and makes each order time out at once."""
     found: list[int] = []
     monkeypatch.setattr(carry_out, "apply_async", lambda args, retry: found.extend(args))
     monkeypatch.setattr(orders, "WAY_S", 0.0)
@@ -45,12 +45,12 @@ def test_an_answer_comes_back_as_the_cluster_gave_it(cluster: FakeCluster) -> No
 def test_an_order_that_no_worker_takes_is_withdrawn(cluster: FakeCluster, sent: list[int]) -> None:
     with pytest.raises(Unavailable, match="nothing was done"):
         give()
-    orders.carry_out(*sent)  # a worker that comes too late
+    orders.carry_out(*sent)  # the worker arrives too late
     assert cluster.asked == []
     assert not Operation.objects.exists()
 
 
-def test_a_broker_that_is_away_is_as_no_worker(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_broker_counts_as_no_worker(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(args: list[int], retry: bool) -> None:
         raise OperationalError("the broker does not answer")
 
@@ -59,7 +59,7 @@ def test_a_broker_that_is_away_is_as_no_worker(cluster: FakeCluster, monkeypatch
         give()
 
 
-def test_of_an_order_that_is_under_way_when_the_time_is_up_nobody_says_that_it_was_not_done(
+def test_an_order_that_times_out_while_running_has_an_unknown_outcome(
     cluster: FakeCluster, sent: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = Order.objects.filter
@@ -68,7 +68,7 @@ def test_of_an_order_that_is_under_way_when_the_time_is_up_nobody_says_that_it_w
         give()
 
 
-def test_a_message_that_comes_twice_is_one_order(cluster: FakeCluster, sent: list[int]) -> None:
+def test_a_duplicate_message_runs_the_order_once(cluster: FakeCluster, sent: list[int]) -> None:
     row = Order.objects.create(what='{"order":"add_node","arguments":[4],"by":"olga","via":"REST","timeout":null}')
     for _ in range(2):
         orders.carry_out(row.pk)
@@ -78,7 +78,7 @@ def test_a_message_that_comes_twice_is_one_order(cluster: FakeCluster, sent: lis
 @pytest.mark.parametrize(
     ("by", "order"), [("nobody", "add_node"), ("alice", "add_node"), ("olga", "resolve"), ("olga", "_logged")]
 )
-def test_the_worker_itself_asks_who_may_order_what(cluster: FakeCluster, by: str, order: str) -> None:
+def test_the_worker_checks_permissions_itself(cluster: FakeCluster, by: str, order: str) -> None:
     User.objects.create_user("alice")
     row = Order.objects.create(what=f'{{"order":"{order}","arguments":[4],"by":"{by}","via":"REST","timeout":null}}')
     orders.carry_out(row.pk)
@@ -88,7 +88,7 @@ def test_the_worker_itself_asks_who_may_order_what(cluster: FakeCluster, by: str
     assert cluster.asked == []
 
 
-def test_a_user_who_may_operate_no_more_is_refused(cluster: FakeCluster, olga: User) -> None:
+def test_a_former_operator_is_refused(cluster: FakeCluster, olga: User) -> None:
     olga.groups.clear()
     with pytest.raises(Forbidden, match="olga may not do this"):
         give()

@@ -1,4 +1,4 @@
-"""Who may read and who may write: by group, by a permission of one's own, as a superuser."""
+"""Users get the right to read or write from a group, from a direct permission, or as superusers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ READING = ["cluster", "tables", "tables/accounts", "shards", f"transactions/{TXN
 
 @pytest.fixture
 def ask(client: Any) -> Any:
-    """Asks as a user of these groups and permissions: (method, path, body)."""
+    """Returns a factory that creates a user and gives a function to send (method, path, body) as that user."""
 
     def make(groups: list[str], permissions: list[str] = [], **fields: Any) -> Any:  # noqa: B006
         user = User.objects.create_user("bob", **fields)
@@ -42,7 +42,7 @@ def test_the_groups_are_made_by_the_migration() -> None:
     assert found == {"readers": {"read"}, "writers": {"read", "write"}, "operators": {"read", "operate"}}
 
 
-def test_who_is_in_no_group_is_told_so_and_nothing_is_asked(ask: Any, cluster: FakeCluster) -> None:
+def test_a_user_without_a_group_is_refused_before_the_store_is_asked(ask: Any, cluster: FakeCluster) -> None:
     send = ask([])
     for path in READING:
         assert "readers" in check_problem(send("get", path), 403, "forbidden")["detail"]
@@ -54,20 +54,20 @@ def test_who_is_in_no_group_is_told_so_and_nothing_is_asked(ask: Any, cluster: F
 @pytest.mark.parametrize(
     "who", [(["readers"],), (["writers"],), ([], ["read"]), ([], ["write", "read"])], ids=lambda who: str(who)
 )
-def test_who_may_read_sees_everything(ask: Any, cluster: FakeCluster, who: Any) -> None:
+def test_the_read_permission_opens_every_read_endpoint(ask: Any, cluster: FakeCluster, who: Any) -> None:
     send = ask(*who)
     assert {send("get", path).status_code for path in READING} == {200}
 
 
 @pytest.mark.parametrize("stated", [{}, {"read_only": True}, {"read_only": False}, {"read_only": None}])
-def test_of_a_reader_the_store_takes_only_what_reads(ask: Any, cluster: FakeCluster, stated: dict[str, Any]) -> None:
+def test_the_request_of_a_reader_is_always_read_only(ask: Any, cluster: FakeCluster, stated: dict[str, Any]) -> None:
     send = ask(["readers"])
     assert send("post", "transactions", {"statements": [{"sql": "SELECT 1"}], **stated}).status_code == 200
     (_, request) = cluster.asked[-1]
     assert request.read_only is True
 
 
-def test_a_reader_who_writes_is_told_that_it_may_not(ask: Any, cluster: FakeCluster) -> None:
+def test_a_write_by_a_reader_is_forbidden(ask: Any, cluster: FakeCluster) -> None:
     send = ask(["readers"])
     cluster.answers["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
     problem = check_problem(send("post", "transactions", {"statements": [{"sql": "DELETE FROM a"}]}), 403, "forbidden")
@@ -76,7 +76,7 @@ def test_a_reader_who_writes_is_told_that_it_may_not(ask: Any, cluster: FakeClus
     assert "writers" in problem["detail"]
 
 
-def test_a_reader_is_told_other_errors_as_everybody_is(ask: Any, cluster: FakeCluster) -> None:
+def test_a_reader_gets_other_errors_unchanged(ask: Any, cluster: FakeCluster) -> None:
     send = ask(["readers"])
     for error in (BadRequest("no such table", sqlstate="42P01"), NotSupported("DROP TABLE")):
         cluster.answers["submit"] = error
@@ -89,20 +89,20 @@ def test_a_reader_may_not_fence(ask: Any, cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("who", [{"groups": ["writers"]}, {"groups": [], "is_superuser": True}], ids=str)
-def test_who_may_write_writes(ask: Any, cluster: FakeCluster, who: Any) -> None:
+def test_writers_and_superusers_may_write_and_fence(ask: Any, cluster: FakeCluster, who: Any) -> None:
     send = ask(**who)
     assert send("post", "transactions", {"statements": [{"sql": "DELETE FROM a"}]}).status_code == 200
     assert cluster.asked[-1][1].read_only is None
     assert send("post", f"transactions/{TXN}/fence", {}).status_code == 200
 
 
-def test_a_writer_who_asks_for_read_only_is_told_what_everybody_is(ask: Any, cluster: FakeCluster) -> None:
+def test_a_writer_who_writes_in_a_read_only_request_gets_400(ask: Any, cluster: FakeCluster) -> None:
     cluster.answers["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
     body = {"statements": [{"sql": "DELETE FROM a"}], "read_only": True}
     check_problem(ask(["writers"])("post", "transactions", body), 400, "bad_request")
 
 
-# -- whose a transaction is
+# -- ownership of transactions
 
 ENDS = ["fence", "rollback"]
 BODIES: dict[str, dict[str, Any]] = {"statements": {"statements": [{"sql": "SELECT 1"}]}, "savepoints": {"name": "a"}}
@@ -113,7 +113,7 @@ def owned_by(user: User) -> str:
 
 
 @pytest.mark.parametrize("verb", ["statements", "commit", "rollback", "savepoints", "savepoints/a/rollback", "fence"])
-def test_the_nodes_are_told_who_asks_and_judge_whose_it_is(ask: Any, cluster: FakeCluster, verb: str) -> None:
+def test_the_nodes_receive_the_user_and_check_ownership(ask: Any, cluster: FakeCluster, verb: str) -> None:
     send = ask(["writers"])
     assert send("post", f"transactions/{TXN}/{verb}", BODIES.get(verb, {})).status_code == 200
     assert cluster.users == [User.objects.get(username="bob").pk]
@@ -133,16 +133,14 @@ def test_an_operator_ends_the_transaction_of_another_user_and_it_is_logged(
 
 
 @pytest.mark.parametrize("verb", ENDS)
-def test_an_operator_who_ends_its_own_transaction_is_a_user_as_any_other(
-    ask: Any, cluster: FakeCluster, verb: str
-) -> None:
+def test_an_operator_ends_their_own_transaction_as_an_ordinary_user(ask: Any, cluster: FakeCluster, verb: str) -> None:
     send = ask(["operators", "writers"])
     bob = User.objects.get(username="bob")
     assert send("post", f"transactions/{owned_by(bob)}/{verb}", {}).status_code == 200
     assert (cluster.users, Operation.objects.count()) == ([bob.pk], 0)
 
 
-def test_a_key_is_the_users_own_for_an_operator_too(ask: Any, cluster: FakeCluster) -> None:
+def test_an_operator_can_fence_only_their_own_keys(ask: Any, cluster: FakeCluster) -> None:
     assert ask(["operators"])("post", f"transactions/{KEY}/fence", {}).status_code == 200
     assert cluster.users == [User.objects.get(username="bob").pk]
 

@@ -1,4 +1,4 @@
-"""A page says 400 when it cannot read what stands in its address; a fault of the server stays a fault."""
+"""A page returns 400 for query parameters that it cannot parse. A server fault still gives 500."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def staff(client: Any) -> Any:
         "/admin/auth/user/1/change/?_to_field=",
     ],
 )
-def test_parameters_that_a_page_cannot_read_are_told_400(staff: Any, address: str) -> None:
+def test_unparsable_parameters_give_400(staff: Any, address: str) -> None:
     answer = staff.get(address.replace("/1/", f"/{User.objects.get(username='admin').pk}/"))
     assert answer.status_code == 400
     assert "cannot read the parameters" in answer.content.decode()
 
 
-def test_a_fault_of_the_server_is_no_fault_of_the_address(staff: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_fault_is_not_blamed_on_the_parameters(staff: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any) -> None:
         raise ValueError("a fault")
 

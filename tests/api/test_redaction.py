@@ -1,4 +1,4 @@
-"""Only users who may read the store see statements, values and other users' ids, on whatever page of the admin."""
+"""On every admin page, only users who may read the store see statements, values and other users' ids."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ OTHER = ids.to_text(ids.mint(9 << 16, 2, 1, 2, "c1", b"abc"))
 IN_DOUBT, LIST = "/admin/in-doubt/", "/admin/transactions/"
 
 
-def telling() -> Transaction:
-    """It has the secret in every text that a user's statement can get into."""
+def with_secret() -> Transaction:
+    """Returns a transaction with the secret in every field that a user's statement can reach."""
     return Transaction(
         TXN, 2, ABORTED, 1, 5_000, 2, ["s1", "s4"], [StatementText(f"UPDATE t SET x = {SECRET}", [SECRET])], 0, 0,
         "constraint", f"row ({SECRET}) is there already", OTHER, {"s4": 65_000},
@@ -45,13 +45,13 @@ def telling() -> Transaction:
 
 @pytest.fixture
 def told(cluster: FakeCluster) -> FakeCluster:
-    """A cluster that tells the secret wherever it is asked."""
+    """Returns a cluster whose answers contain the secret."""
     fate = Fate(TXN, ABORTED, "did_not_happen", 0, f"row ({SECRET})")
     steps = [Step(5, 2, "s1", "turned down", {"cause": f"row ({SECRET})", "winner": OTHER})]
     cluster.answers |= {
         "status": status(),
-        "transactions": Transactions([telling()], f"7.{OTHER}", {1: 1}),
-        "trace": Trace(TXN, fate, telling(), steps),
+        "transactions": Transactions([with_secret()], f"7.{OTHER}", {1: 1}),
+        "trace": Trace(TXN, fate, with_secret(), steps),
         "running": Workload([Running(TXN, 1, 1, "executing", 5, [SECRET])], [Locks(TXN, "s1", 1, [SECRET], OTHER)]),
         "fate": fate,
         "fence": fate,
@@ -60,7 +60,7 @@ def told(cluster: FakeCluster) -> FakeCluster:
 
 
 def staff(client: Any, *permissions: str) -> Any:
-    """A client that is logged in as a user of staff, who may also see every list of Django's own admin."""
+    """Logs the client in as a staff user with these permissions and all of Django's view permissions."""
     user = User.objects.create_user("olga", is_staff=True)
     lists = Permission.objects.filter(codename__startswith="view_")
     user.user_permissions.set(lists | Permission.objects.filter(codename__in=permissions))
@@ -80,7 +80,7 @@ def test_no_page_shows_statements_values_or_ids_to_staff_without_the_permission(
         assert [word for word in (SECRET, TXN, OTHER) if word in text] == [], path
 
 
-def test_staff_without_the_permission_sees_what_keeps_the_cluster_healthy(client: Any, told: FakeCluster) -> None:
+def test_staff_without_the_permission_still_sees_operational_details(client: Any, told: FakeCluster) -> None:
     asked = staff(client)
     text = asked.get(LIST).content.decode()
     for words in ("in doubt", "5.0 ms", "s1, s4", "on n2, attempt 2", "constraint", "prepared: s4 for 65 s"):
@@ -91,14 +91,14 @@ def test_staff_without_the_permission_sees_what_keeps_the_cluster_healthy(client
         assert words in text, words
 
 
-def test_the_page_of_one_transaction_says_which_permission_it_takes(client: Any, told: FakeCluster) -> None:
+def test_the_transaction_page_names_the_permission_that_it_needs(client: Any, told: FakeCluster) -> None:
     answer = staff(client).get(f"{LIST}{TXN}/")
     assert answer.status_code == 403
     assert "the permission to read the store" in answer.content.decode()
     assert told.asked == []
 
 
-def test_who_may_read_the_store_sees_all_of_it(client: Any, told: FakeCluster) -> None:
+def test_the_read_permission_shows_everything(client: Any, told: FakeCluster) -> None:
     asked = staff(client, "read")
     for path in (LIST, f"{LIST}live/", f"{LIST}{TXN}/", IN_DOUBT):
         text = asked.get(path).content.decode()
@@ -106,7 +106,7 @@ def test_who_may_read_the_store_sees_all_of_it(client: Any, told: FakeCluster) -
         assert TXN in text, path
 
 
-def test_an_operator_is_told_ids_to_resolve_and_no_reason_that_has_values(client: Any, told: FakeCluster) -> None:
+def test_an_operator_sees_ids_to_resolve_but_no_values(client: Any, told: FakeCluster) -> None:
     asked = staff(client, "operate")
     assert TXN in asked.get(IN_DOUBT).content.decode()
     answer = asked.post(f"{IN_DOUBT}{TXN}/resolve/", follow=True)
@@ -115,10 +115,10 @@ def test_an_operator_is_told_ids_to_resolve_and_no_reason_that_has_values(client
     assert SECRET not in asked.get("/admin/txstore/operation/").content.decode()
 
 
-def test_what_is_passed_on_without_the_permission_has_no_text_of_a_user() -> None:
-    (outline,) = without_contents(Transactions([telling()], f"7.{OTHER}")).transactions
+def test_a_redacted_transaction_contains_no_user_text() -> None:
+    (outline,) = without_contents(Transactions([with_secret()], f"7.{OTHER}")).transactions
     assert not [word for word in (SECRET, TXN, OTHER) if word in repr(outline)]
 
 
-def test_the_pages_ask_for_the_permission_that_rest_asks_for() -> None:
+def test_the_pages_and_rest_require_the_same_permission() -> None:
     assert READ_OF_THE_PAGES == READ

@@ -1,4 +1,4 @@
-"""A caller has so many requests at once, which come back evenly; then it is told when to come back."""
+"""Each caller has a bucket of requests that refills evenly. An empty bucket gives 429 with Retry-After."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """Three requests at once, one comes back every 20 seconds."""
+    """Allows a burst of three requests and refills one every 20 seconds."""
     clock = Clock()
     monkeypatch.setattr(CallerThrottle, "timer", lambda self: clock())
     monkeypatch.setattr(
@@ -41,7 +41,7 @@ def statuses(api: Any, count: int) -> list[int]:
     return [answer.status_code for answer in answers]
 
 
-def test_what_is_too_many_is_told_when_to_come_back(api: Any, cluster: FakeCluster, clock: Clock) -> None:
+def test_a_throttled_request_gets_retry_after(api: Any, cluster: FakeCluster, clock: Clock) -> None:
     assert statuses(api, 3) == [200] * 3
     response = api.post("/api/v1/transactions", ONE, content_type="application/json")
     problem = check_problem(response, 429, "too_many_requests")
@@ -50,7 +50,7 @@ def test_what_is_too_many_is_told_when_to_come_back(api: Any, cluster: FakeClust
     assert len(cluster.asked) == 3
 
 
-def test_requests_come_back_evenly_and_never_more_than_there_were(api: Any, cluster: FakeCluster, clock: Clock) -> None:
+def test_the_bucket_refills_evenly_up_to_its_size(api: Any, cluster: FakeCluster, clock: Clock) -> None:
     assert statuses(api, 4) == [200, 200, 200, 429]
     clock.now += 20
     assert statuses(api, 2) == [200, 429]
@@ -60,20 +60,20 @@ def test_requests_come_back_evenly_and_never_more_than_there_were(api: Any, clus
     assert statuses(api, 4) == [200, 200, 200, 429]
 
 
-def test_a_refused_request_takes_none(api: Any, cluster: FakeCluster, clock: Clock) -> None:
+def test_a_refused_request_is_not_counted(api: Any, cluster: FakeCluster, clock: Clock) -> None:
     assert statuses(api, 20) == [200] * 3 + [429] * 17
     clock.now += 20
     assert statuses(api, 1) == [200]
 
 
 @pytest.mark.parametrize("jump_s", [-3_600, 3_600])
-def test_a_clock_that_is_set_locks_nobody_out(api: Any, cluster: FakeCluster, clock: Clock, jump_s: int) -> None:
+def test_a_clock_jump_locks_nobody_out(api: Any, cluster: FakeCluster, clock: Clock, jump_s: int) -> None:
     assert statuses(api, 4) == [200, 200, 200, 429]
     clock.now += jump_s
     assert statuses(api, 4) == [200, 200, 200, 429]
 
 
-def test_users_and_scopes_are_counted_apart(api: Any, client: Any, cluster: FakeCluster, clock: Clock) -> None:
+def test_users_and_scopes_are_counted_separately(api: Any, client: Any, cluster: FakeCluster, clock: Clock) -> None:
     assert statuses(api, 4)[-1] == 429
     assert [api.get("/api/v1/cluster").status_code for _ in range(4)] == [200, 200, 200, 429]
     token = AuthToken.objects.create(User.objects.create_superuser("carol"))[1]
@@ -106,12 +106,12 @@ def test_rates_are_set_by_the_environment() -> None:
 
 
 @pytest.mark.parametrize("rate", ["5", "0/min", "-1/min", "x/min", "5/year", "5/", "/min", "1.5/s"])
-def test_what_is_no_rate_is_refused_by_name(rate: str) -> None:
+def test_an_invalid_rate_is_refused_with_the_name_of_its_variable(rate: str) -> None:
     with pytest.raises(ImproperlyConfigured, match="TXSTORE_THROTTLE_TOKENS"):
         api_settings.rates({"TXSTORE_THROTTLE_TOKENS": rate})
 
 
-def test_the_cache_is_this_process_or_a_redis() -> None:
+def test_the_cache_is_local_memory_or_redis() -> None:
     assert "locmem" in api_settings.cache("")["BACKEND"]
     assert api_settings.cache("redis://127.0.0.1:6379/1")["LOCATION"] == "redis://127.0.0.1:6379/1"
     for url in ("127.0.0.1:6379", "memcached://127.0.0.1", "file:///tmp/x"):

@@ -1,4 +1,4 @@
-"""Tokens over REST: one's own, everybody's for a superuser; made once, listed without the secret, revoked."""
+"""Users create, list and revoke their own tokens over REST, and superusers everybody's. Lists omit the secret."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PATH = "/api/v1/tokens"
 
 @pytest.fixture
 def bob(client: Any) -> Any:
-    """Asks as a user without any permission: (method, path, body)."""
+    """Returns a function that sends (method, path, body) as a user without permissions."""
     _, token = AuthToken.objects.create(User.objects.create_user("bob"))
     client.raise_request_exception = False
 
@@ -48,7 +48,7 @@ def test_a_token_is_made_used_shown_and_revoked(bob: Any, client: Any) -> None:
     check_problem(bob("delete", f"{PATH}/{id}"), 404, "not_found")
 
 
-def test_a_token_lives_30_days_unless_it_is_said(bob: Any) -> None:
+def test_a_token_lasts_30_days_by_default(bob: Any) -> None:
     made = bob("post").json()
     left = datetime.fromisoformat(made["expires_at"]) - datetime.now(UTC)
     assert timedelta(days=29, hours=23) < left <= timedelta(days=30)
@@ -69,7 +69,7 @@ WRONG: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("body", WRONG.values(), ids=WRONG.keys())
-def test_a_wrong_request_makes_none(api: Any, body: Any) -> None:
+def test_an_invalid_request_creates_no_token(api: Any, body: Any) -> None:
     check_problem(api.post(PATH, body, content_type="application/json"), 400, "bad_request")
     assert not AuthToken.objects.exists()
 
@@ -81,21 +81,21 @@ def test_a_superuser_makes_tokens_for_others(api: Any) -> None:
 
 
 @pytest.mark.parametrize("active", [None, False])
-def test_a_user_who_is_not_there_or_not_active_gets_none(api: Any, active: bool | None) -> None:
+def test_an_unknown_or_inactive_user_gets_no_token(api: Any, active: bool | None) -> None:
     if active is not None:
         User.objects.create_user("carol", is_active=active)
     check_problem(api.post(PATH, {"user": "carol"}, content_type="application/json"), 404, "not_found")
     assert not AuthToken.objects.exists()
 
 
-def test_nobody_else_makes_tokens_for_others(bob: Any) -> None:
+def test_an_ordinary_user_cannot_create_tokens_for_others(bob: Any) -> None:
     for name in ("admin", "nobody"):
         check_problem(bob("post", body={"user": name}), 403, "forbidden")
     assert bob("post", body={"user": "bob"}).status_code == 201
     assert set(AuthToken.objects.values_list("user__username", flat=True)) == {"bob"}
 
 
-def test_the_tokens_of_others_are_not_there_but_for_a_superuser(bob: Any, api: Any) -> None:
+def test_only_a_superuser_sees_the_tokens_of_others(bob: Any, api: Any) -> None:
     theirs, _ = AuthToken.objects.create(User.objects.get(username="admin"))
     own = bob("get").json()["results"]
     assert [row["user"] for row in own] == ["bob"]
@@ -105,7 +105,7 @@ def test_the_tokens_of_others_are_not_there_but_for_a_superuser(bob: Any, api: A
     assert api.delete(f"{PATH}/{own[0]['id']}").status_code == 204
 
 
-def test_the_list_comes_in_pages_by_id(api: Any) -> None:
+def test_the_list_is_paginated_by_id(api: Any) -> None:
     user = User.objects.get()
     ids = sorted(AuthToken.objects.create(user)[0].token_key for _ in range(5))
     found, path = [], f"{PATH}?limit=2"
@@ -117,7 +117,7 @@ def test_the_list_comes_in_pages_by_id(api: Any) -> None:
     assert found == ids
 
 
-def test_expired_tokens_are_not_listed_and_go_when_their_room_is_needed(
+def test_expired_tokens_are_hidden_and_deleted_when_the_limit_is_reached(
     api: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     row, _ = AuthToken.objects.create(User.objects.get())
@@ -130,7 +130,7 @@ def test_expired_tokens_are_not_listed_and_go_when_their_room_is_needed(
     assert not AuthToken.objects.filter(pk=row.pk).exists()
 
 
-def test_a_token_that_expired_by_a_clock_that_was_ahead_counts_again(client: Any) -> None:
+def test_a_token_is_valid_again_after_a_fast_clock_is_corrected(client: Any) -> None:
     row, token = AuthToken.objects.create(User.objects.create_user("bob"))
     ahead = timedelta(days=40)
     AuthToken.objects.update(expiry=row.expiry - ahead)
@@ -148,6 +148,6 @@ def test_a_user_has_a_bounded_number_of_tokens(bob: Any, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("id", ["", "x", "0" * 14, "0" * 16, "0" * 15, "%00", "A" * 15])
-def test_an_id_of_no_token_is_not_found(api: Any, id: str) -> None:
+def test_an_unknown_token_id_is_not_found(api: Any, id: str) -> None:
     for method in (api.get, api.delete):
         check_problem(method(f"{PATH}/{id}"), 404, "not_found")

@@ -1,4 +1,4 @@
-"""GET transactions and GET transactions/ID/trace: what of the nodes' memory is told, and what is refused."""
+"""Tests the responses and the errors of GET transactions and GET transactions/ID/trace."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ ONE = Transaction(
 )
 
 
-def test_the_list_tells_what_is_remembered_of_each(api: Any, cluster: FakeCluster) -> None:
+def test_the_list_has_every_recorded_field_of_a_transaction(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["transactions"] = Transactions([ONE], "", {1: 1_700_000_000_000_000, 2: 1_600_000_000_000_000}, [3])
     answer = api.get(PATH)
     assert answer.status_code == 200
@@ -92,7 +92,7 @@ def test_the_list_tells_what_is_remembered_of_each(api: Any, cluster: FakeCluste
     }
 
 
-def test_the_next_page_is_a_path_that_can_be_asked(api: Any, cluster: FakeCluster) -> None:
+def test_the_link_to_the_next_page_works(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["transactions"] = Transactions([ONE], f"17.{TXN}", {1: 5}, [])
     following = api.get(f"{PATH}?filter=aborted&limit=1").json()["next"]
     assert following == f"{PATH}?filter=aborted&limit=1&after=17.{TXN}"
@@ -101,23 +101,23 @@ def test_the_next_page_is_a_path_that_can_be_asked(api: Any, cluster: FakeCluste
 
 
 @pytest.mark.parametrize("query", ["filter=fastest", "limit=0", "limit=201", "limit=x", "limit=", "page=2"])
-def test_a_query_that_means_nothing_is_refused_and_nothing_is_asked(api: Any, cluster: FakeCluster, query: str) -> None:
+def test_an_invalid_query_is_refused_before_the_store_is_asked(api: Any, cluster: FakeCluster, query: str) -> None:
     answer = api.get(f"{PATH}?{query}")
     assert (answer.status_code, answer.json()["code"]) == (400, "bad_request")
     assert cluster.asked == []
 
 
-def test_a_cursor_that_is_none_is_refused_by_the_store(api: Any, cluster: FakeCluster) -> None:
+def test_the_store_refuses_an_invalid_cursor(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["transactions"] = BadRequest("after must be the `next` of a page")
     assert api.get(f"{PATH}?after=x").status_code == 400
 
 
-def test_a_query_of_the_list_is_none_of_a_post(api: Any, cluster: FakeCluster) -> None:
+def test_post_refuses_the_query_parameters_of_the_list(api: Any, cluster: FakeCluster) -> None:
     answer = api.post(f"{PATH}?filter=slow", {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
     assert (answer.status_code, cluster.asked) == (400, [])
 
 
-def test_a_trace_tells_the_steps_in_order_the_fate_and_the_statements(api: Any, cluster: FakeCluster) -> None:
+def test_a_trace_has_the_ordered_steps_the_fate_and_the_statements(api: Any, cluster: FakeCluster) -> None:
     steps = [
         Step(1_700_000_000_000_001, 2, "", "begun", {"attempt": 1}),
         Step(1_700_000_000_000_900, 1, "s1", "ended", {"commit_ts": 5 << 50}),
@@ -162,9 +162,7 @@ def test_a_trace_tells_the_steps_in_order_the_fate_and_the_statements(api: Any, 
     assert (body["known_since"], body["silent"]) == ("2020-09-13T12:26:40.000000Z", ["n2"])
 
 
-def test_an_id_without_steps_has_an_empty_list_its_fate_and_the_time_since_when_steps_are_known(
-    api: Any, cluster: FakeCluster
-) -> None:
+def test_a_trace_without_steps_still_has_the_fate_and_known_since(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["trace"] = Trace(TXN, Fate(TXN, "undecided", "unknown"), None, [], {1: 1_600_000_000_000_000})
     answer = api.get(f"{PATH}/{TXN}/trace")
     body = answer.json()
@@ -172,7 +170,7 @@ def test_an_id_without_steps_has_an_empty_list_its_fate_and_the_time_since_when_
     assert (body["fate"]["state"], body["known_since"]) == ("undecided", "2020-09-13T12:26:40.000000Z")
 
 
-def test_a_fate_that_the_home_did_not_tell_is_null(api: Any, cluster: FakeCluster) -> None:
+def test_the_fate_is_null_if_the_home_did_not_answer(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["trace"] = Trace(TXN, None, None, [], {1: 5})
     assert api.get(f"{PATH}/{TXN}/trace").json()["fate"] is None
 
@@ -184,11 +182,11 @@ def test_a_foreign_id_is_not_found(api: Any, cluster: FakeCluster) -> None:
     assert api.get(f"{PATH}/{TXN}/trace").status_code == 404
 
 
-def test_without_the_token_nothing_is_told(client: Any, cluster: FakeCluster) -> None:
+def test_both_endpoints_need_a_token(client: Any, cluster: FakeCluster) -> None:
     assert [client.get(path).status_code for path in (PATH, f"{PATH}/{TXN}/trace")] == [401, 401]
     assert cluster.asked == []
 
 
-def test_a_cluster_that_does_not_answer_is_told(api: Any, cluster: FakeCluster) -> None:
+def test_an_unreachable_cluster_gives_503(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["transactions"] = Unavailable("no node answers")
     assert api.get(PATH).status_code == 503

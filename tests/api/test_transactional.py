@@ -1,4 +1,4 @@
-"""@transactional: what it asks of the client, who joins whom, and what a DRF view answers when it fails."""
+"""Tests the calls that @transactional makes, its nesting, and the response of a DRF view that fails."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from txstore.transactional import current, on_commit, transactional
 
 
 class Txn:
-    """Keeps what it is asked; `fails` has what a verb raises."""
+    """Records each call. `fails` maps a call to the error that it raises."""
 
     def __init__(self, said: list[str], fails: dict[str, StoreError]) -> None:
         self._said, self._fails = said, fails
@@ -45,7 +45,7 @@ class Txn:
 
 
 class Store:
-    """A client whose `run` runs again what lost, three times at most."""
+    """A client whose `run` makes up to three attempts after conflicts."""
 
     def __init__(self) -> None:
         self.said: list[str] = []
@@ -91,7 +91,7 @@ def inner(word: str, error: Exception | None = None) -> str:
     return word
 
 
-def test_what_follows_a_commit_is_called_whatever_becomes_of_the_others() -> None:
+def test_every_commit_hook_runs_even_if_another_one_raises() -> None:
     def fail(error: Exception) -> None:
         raise error
 
@@ -107,23 +107,23 @@ def test_what_follows_a_commit_is_called_whatever_becomes_of_the_others() -> Non
     assert store.said.count("told") == 2
 
 
-def test_a_function_runs_in_a_transaction_and_gives_what_it_returns() -> None:
+def test_a_function_runs_in_a_transaction_and_returns_its_result() -> None:
     assert inner("work") == "work"
     assert store.said == ["begin", "work", "commit", "after work"]
     assert store.timeouts == [None]
 
 
-def test_it_has_the_name_and_words_of_its_function() -> None:
+def test_the_wrapper_keeps_the_name_and_module_of_its_function() -> None:
     assert (inner.__name__, inner.__module__) == ("inner", __name__)
 
 
-def test_an_exception_rolls_back_and_what_was_to_follow_does_not() -> None:
+def test_an_exception_rolls_back_and_skips_the_commit_hooks() -> None:
     with pytest.raises(ZeroDivisionError):
         inner("work", ZeroDivisionError())
     assert store.said == ["begin", "work", "rollback"]
 
 
-def test_what_lost_is_run_again_and_what_follows_the_commit_comes_once() -> None:
+def test_a_conflict_is_retried_and_the_commit_hooks_run_once() -> None:
     losses = [Conflict("wounded"), None]
 
     @transactional(timeout=3.0)
@@ -145,14 +145,14 @@ def test_what_lost_is_run_again_and_what_follows_the_commit_comes_once() -> None
     assert store.timeouts == [3.0]
 
 
-def test_a_commit_of_which_nothing_is_known_is_not_run_again() -> None:
+def test_a_commit_with_an_unknown_outcome_is_not_retried() -> None:
     store.fails["commit"] = OutcomeUnknown("no answer", transaction="t1")
     with pytest.raises(OutcomeUnknown):
         inner("work")
     assert store.said == ["begin", "work", "commit"]
 
 
-def test_an_inner_function_joins_by_a_savepoint_and_its_exception_undoes_it_alone() -> None:
+def test_an_exception_in_an_inner_function_rolls_back_only_to_its_savepoint() -> None:
     @transactional
     def outer() -> None:
         inner("first")
@@ -165,7 +165,7 @@ def test_an_inner_function_joins_by_a_savepoint_and_its_exception_undoes_it_alon
     assert store.said == ["begin", *first, *second, "back to joined_1", *third, "commit", "after first", "after third"]
 
 
-def test_inner_ones_nest() -> None:
+def test_inner_functions_nest() -> None:
     @transactional
     def middle() -> None:
         inner("deep", ValueError())
@@ -180,7 +180,7 @@ def test_inner_ones_nest() -> None:
     assert store.said == ["begin", *deep, "commit"]
 
 
-def test_what_could_not_be_undone_is_not_committed_whoever_catches_it() -> None:
+def test_a_failed_rollback_to_a_savepoint_prevents_the_commit() -> None:
     store.fails["back to joined_1"] = Conflict("lost meanwhile")
 
     @transactional
@@ -219,7 +219,7 @@ def test_a_block_commits_rolls_back_and_joins() -> None:
     assert store.said == ["begin", "rollback"]
 
 
-def test_a_block_can_be_entered_again_also_within_itself() -> None:
+def test_a_block_is_reusable_and_reentrant() -> None:
     block = transactional()
     with block, block:
         current().execute("inner")
@@ -228,7 +228,7 @@ def test_a_block_can_be_entered_again_also_within_itself() -> None:
     assert store.said == ["begin", "save joined_1", "inner", "commit", "begin", "next", "commit"]
 
 
-def test_outside_of_one_there_is_none() -> None:
+def test_current_and_on_commit_raise_outside_a_transaction() -> None:
     for ask in (current, lambda: on_commit(lambda: None)):
         with pytest.raises(RuntimeError, match="@transactional"):
             ask()
@@ -248,7 +248,7 @@ def test_another_thread_has_a_transaction_of_its_own() -> None:
     assert store.said == ["begin", "begin", "elsewhere", "commit", "after elsewhere", "commit"]
 
 
-def test_what_does_its_work_later_is_refused() -> None:
+def test_coroutines_and_generators_are_refused() -> None:
     async def later() -> None: ...
 
     def lazy() -> Any:

@@ -1,4 +1,4 @@
-"""What the verbs hand to the store, and how its replies read in JSON."""
+"""Tests what the endpoints send to the store, and the JSON that they return."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ def test_a_request_reaches_the_store_as_it_was_written(api: Any, cluster: FakeCl
     assert cluster.asked == [("submit", Request([first, second], 60_000, False))]
 
 
-def test_how_old_a_read_may_be_and_its_session_token_reach_the_store(api: Any, cluster: FakeCluster) -> None:
+def test_max_staleness_and_the_session_token_reach_the_store(api: Any, cluster: FakeCluster) -> None:
     body = {"statements": [{"sql": "SELECT 1"}], "max_staleness_ms": 3_600_000, "session_token": str(2**63 - 1)}
     assert api.post(PATH, body, content_type="application/json").status_code == 200
     (_, request) = cluster.asked[-1]
     assert (request.max_staleness_ms, request.session_token) == (3_600_000, 2**63 - 1)
 
 
-def test_what_is_not_stated_has_its_default(api: Any, cluster: FakeCluster) -> None:
+def test_omitted_fields_get_their_defaults(api: Any, cluster: FakeCluster) -> None:
     api.post(PATH, {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
     assert cluster.asked == [("submit", Request([Statement("SELECT 1", [], -1, True)], 10_000, None))]
 
 
-def test_a_reply_reads_as_the_values_table_says(api: Any, cluster: FakeCluster) -> None:
+def test_a_reply_is_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:
     columns = [Column("i", "INT"), Column("b", "BIGINT"), Column("t", "TEXT"), Column("o", "BOOLEAN")]
     columns.append(Column("n", "NUMERIC"))
     rows = [[1, 2**53, "é", True, 12], [-1, 2**53 + 1, "", False, "1.50"], [0, -(2**63), "1", None, None], [None] * 5]
@@ -94,9 +94,7 @@ VALUES: list[tuple[str, Any, Any]] = [
 
 
 @pytest.mark.parametrize(("type", "value", "told"), VALUES)
-def test_a_value_reads_as_the_values_table_says(
-    api: Any, cluster: FakeCluster, type: str, value: Any, told: Any
-) -> None:
+def test_a_value_is_encoded_as_documented(api: Any, cluster: FakeCluster, type: str, value: Any, told: Any) -> None:
     cluster.answers["submit"] = Reply(TXN, "committed", 9, 1, [], [Result([Column("v", type)], [[value]], 1)])
     answer = api.post(PATH, {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
     assert answer.json()["results"][0]["rows"] == [[told]]
@@ -113,7 +111,7 @@ def test_a_commit_whose_results_were_lost_says_so(api: Any, cluster: FakeCluster
     )
 
 
-def test_a_fate_is_told(api: Any, cluster: FakeCluster) -> None:
+def test_get_returns_the_fate_of_a_transaction(api: Any, cluster: FakeCluster) -> None:
     assert api.get(f"{PATH}/{TXN}").json() == {
         "id": TXN,
         "state": "committed",
@@ -126,7 +124,7 @@ def test_a_fate_is_told(api: Any, cluster: FakeCluster) -> None:
     assert cluster.asked == [("fate", TXN)]
 
 
-def test_a_key_reaches_the_store_and_a_repeat_is_told(api: Any, cluster: FakeCluster) -> None:
+def test_a_key_reaches_the_store_and_a_repeat_is_marked(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["submit"] = Reply(TXN, "committed", 5 << 16, 1, ["s1"], [], repeated=True)
     body = {"statements": [{"sql": "SELECT 1"}]}
     answer = api.post(PATH, body, content_type="application/json", HTTP_IDEMPOTENCY_KEY=KEY.upper())
@@ -134,7 +132,7 @@ def test_a_key_reaches_the_store_and_a_repeat_is_told(api: Any, cluster: FakeClu
     assert cluster.asked == [("submit", Request([Statement("SELECT 1", from_json=True)], 10_000, None, KEY))]
 
 
-def test_a_key_stands_where_an_id_stands(api: Any, cluster: FakeCluster) -> None:
+def test_a_key_can_be_used_in_place_of_an_id(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["fate"] = Fate(KEY, "committed", "happened", 5 << 16, "", TXN)
     cluster.answers["fence"] = NotFound("nothing is known", transaction=KEY, detail={"known_since": 1 << 16})
     told = api.get(f"{PATH}/{KEY}").json()
@@ -150,24 +148,24 @@ def test_a_fence_needs_no_body(api: Any, cluster: FakeCluster) -> None:
     assert cluster.asked == [("fence", TXN)]
 
 
-def test_the_cluster_is_shown_as_the_store_tells_it(api: Any, cluster: FakeCluster) -> None:
+def test_the_cluster_status_is_passed_on_unchanged(api: Any, cluster: FakeCluster) -> None:
     assert api.get("/api/v1/cluster").json() == status()
 
 
-def test_healthz_asks_nobody_and_needs_no_token(client: Any, cluster: FakeCluster) -> None:
+def test_healthz_needs_neither_the_store_nor_a_token(client: Any, cluster: FakeCluster) -> None:
     response = client.get("/healthz")
     assert (response.status_code, response.content) == (200, b"ok\n")
     assert cluster.asked == []
 
 
-def test_readyz_has_a_line_for_each_check_that_names_no_node(client: Any, cluster: FakeCluster) -> None:
+def test_readyz_lists_each_check_without_naming_nodes(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = status(second_up=False)
     response = client.get("/readyz")
     assert response.status_code == 200
     first, *lines = response.content.decode().splitlines()
     assert first == "fail\tready"
     states = dict(line.split("\t")[::-1] for line in lines)
-    assert states.keys() == TITLES.keys() - {"self_check"}, "that one is off"
+    assert states.keys() == TITLES.keys() - {"self_check"}, "the self-check is disabled"
     assert (states["node_answers"], states["canary"]) == ("fail", "unknown")
 
 

@@ -1,4 +1,4 @@
-"""The catalogue of wrong input: each is refused with words, nothing is ignored, nothing reaches the store."""
+"""Every kind of invalid input is refused with an explanation. None is ignored, and none reaches the store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NOT_JSON = {
 
 
 @pytest.mark.parametrize("body", NOT_JSON.values(), ids=NOT_JSON.keys())
-def test_what_is_not_one_json_value_is_refused(api: Any, cluster: FakeCluster, body: bytes) -> None:
+def test_a_body_that_is_not_one_json_value_is_refused(api: Any, cluster: FakeCluster, body: bytes) -> None:
     check_problem(api.generic("POST", PATH, body, content_type="application/json"), 400, "bad_request")
     assert cluster.asked == []
 
@@ -106,14 +106,14 @@ WRONG_VALUE = {
 
 
 @pytest.mark.parametrize("body", WRONG_FORM.values(), ids=WRONG_FORM.keys())
-def test_a_request_of_another_form_is_refused(api: Any, cluster: FakeCluster, body: Any) -> None:
+def test_a_malformed_request_is_refused(api: Any, cluster: FakeCluster, body: Any) -> None:
     problem = check_problem(api.post(PATH, body, content_type="application/json"), 400, "bad_request")
     assert problem["outcome"] == "did_not_happen"
     assert cluster.asked == []
 
 
 @pytest.mark.parametrize("body", WRONG_STATEMENT.values(), ids=WRONG_STATEMENT.keys())
-def test_a_statement_of_another_form_is_refused_by_its_number(api: Any, cluster: FakeCluster, body: Any) -> None:
+def test_a_malformed_statement_is_refused_with_its_index(api: Any, cluster: FakeCluster, body: Any) -> None:
     assert check_problem(api.post(PATH, body, content_type="application/json"), 400, "bad_request")["statement"] == 1
     assert cluster.asked == []
 
@@ -126,7 +126,7 @@ def test_a_value_that_cannot_be_sent_is_refused(api: Any, cluster: FakeCluster, 
 
 
 @pytest.mark.parametrize("key", ["", "0197", KEY.replace("-", ""), f"{{{KEY}}}", KEY.replace("0", "x")])
-def test_a_key_that_is_no_uuid_is_refused(api: Any, cluster: FakeCluster, key: str) -> None:
+def test_a_key_that_is_not_a_uuid_is_refused(api: Any, cluster: FakeCluster, key: str) -> None:
     response = api.post(PATH, ONE, content_type="application/json", HTTP_IDEMPOTENCY_KEY=key)
     assert "Idempotency-Key" in check_problem(response, 400, "bad_request")["detail"]
     assert cluster.asked == []

@@ -1,4 +1,4 @@
-"""Scenes with blocks of a transaction, written for the awaited form, and played with either form."""
+"""Runs async test scenes with transaction blocks against either the blocking or the async client."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from tests.client.fake_node import SECRET, FakeNode, lost_before_named
 
 WORDS = {RUN: "run", COMMIT: "commit", ROLLBACK: "rollback", SAVE: "save", BACK_TO: "back to"}
 GONE = TransactionAborted("no such transaction is open", sqlstate="25P01")
-lost = lost_before_named  # the node reads what is asked, and closes
+lost = lost_before_named  # the node reads the request and closes the connection
 
 
 def asked(*nodes: FakeNode) -> list[tuple[str, int]]:
-    """(what, its number) in the order of the nodes."""
+    """Returns (verb, sequence number) for each request, node by node."""
     return [(WORDS[each.verb], each.seq) for node in nodes for each in node.asked]
 
 
 def play_blocks(form: str, surroundings: Surroundings, nodes: list[FakeNode], scene: Callable[[Any], Any]) -> Any:
-    """What the scene gives, with a client of the nodes in that form."""
+    """Runs the scene with a client of the given form, and returns its result."""
     addresses = ",".join("{}:{}".format(*each.address) for each in nodes)
     options: dict[str, Any] = {"secret": SECRET, "timeout": 5.0, "surroundings": surroundings}
 
@@ -41,7 +41,7 @@ def play_blocks(form: str, surroundings: Surroundings, nodes: list[FakeNode], sc
 
 
 class AwaitedCluster:
-    """The blocking form with the names of the awaited one."""
+    """Gives the blocking client the interface of the async one."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner

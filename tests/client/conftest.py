@@ -1,4 +1,4 @@
-"""Fake nodes, and clients of them in both forms, ended with the test."""
+"""Fixtures for fake nodes and for blocking and async clients, all closed after the test."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.client.fake_node import SECRET, FakeNode
 
 
 class Still(Surroundings):
-    """The real clock; no chance; sleeps are kept, and passed over by advancing the clock."""
+    """Uses the real clock and no randomness. A sleep is recorded and advances the clock without waiting."""
 
     def __init__(self, sleeps: list[float]) -> None:
         super().__init__()
@@ -36,15 +36,15 @@ class Still(Surroundings):
 
 
 class StillThreads(Still, Threads):
-    """For the blocking form."""
+    """Serves the blocking client."""
 
 
 class StillLoop(Still, Loop):
-    """For the awaited one."""
+    """Serves the async client."""
 
 
 class Awaited:
-    """An awaited client, driven on a loop in a thread of its own: each of its calls as a blocking one."""
+    """Runs an async client on a loop in its own thread, and offers each method as a blocking call."""
 
     def __init__(self, addresses: str, options: dict[str, Any]) -> None:
         self._loop = asyncio.new_event_loop()
@@ -79,7 +79,7 @@ class Awaited:
 
 @pytest.fixture(params=["blocking", "awaited"])
 def form(request: pytest.FixtureRequest) -> str:
-    """Every test of a client runs with both forms."""
+    """Runs each client test with the blocking and with the async client."""
     return str(request.param)
 
 
@@ -90,7 +90,7 @@ def surroundings(form: str) -> Still:
 
 @pytest.fixture
 def node() -> Iterator[Callable[..., FakeNode]]:
-    """Makes a node with the script that it is given; killed at the end."""
+    """Returns a factory for scripted nodes, which are killed after the test."""
     nodes: list[FakeNode] = []
 
     def make(number: int, *script: object, **options: object) -> FakeNode:
@@ -104,7 +104,7 @@ def node() -> Iterator[Callable[..., FakeNode]]:
 
 @pytest.fixture
 def client(form: str, surroundings: Still) -> Iterator[Callable[..., Any]]:
-    """Makes a client of the nodes that it is given; it turns to the first one first."""
+    """Returns a factory for clients. A client starts with the first node that it is given."""
     clients: list[Cluster | Awaited] = []
 
     def make(*nodes: FakeNode, **options: Any) -> Cluster | Awaited:
@@ -124,5 +124,5 @@ def client(form: str, surroundings: Still) -> Iterator[Callable[..., Any]]:
 
 @pytest.fixture
 def play(form: str, surroundings: Still) -> Callable[..., Any]:
-    """(nodes, scene) -> what the scene gives; it is written for the awaited form, and played with either one."""
+    """Returns a function of (nodes, scene) that runs an async scene with the current form of the client."""
     return lambda nodes, scene: play_blocks(form, surroundings, nodes, scene)

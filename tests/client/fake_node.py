@@ -1,8 +1,8 @@
-"""A node on a real socket that does what a test scripts: answers, dies before or after `Named`, falls silent.
+"""A scripted node on a real socket. It can answer, die before or after `Named`, or fall silent.
 
-Each `Call` takes the next step of `script` (the last one stays); `AskFate` is answered by `fate`, `AskStatus` always.
-A step is a function of the talk (one connection) and the call. Each `Begin` takes the next step of `begin`, each
-`Within` of `within`, in the same way. `greet` takes the place of the handshake.
+Each `Call` runs the next step of `script`, and the last step repeats. A step is a function of the connection (`Talk`)
+and the message. `Begin` and `Within` use the lists `begin` and `within` in the same way. `fate` answers `AskFate`, and
+`AskStatus` is always answered. `greet` replaces the handshake.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ SECRET = b"the secret of this test"
 
 
 def txn_id(counter: int, node: int = 1) -> str:
-    """The id of the attempt with this counter."""
+    """Returns the id of the attempt with this counter."""
     return ids.to_text(ids.mint(1 << 20, node, 1, counter, "c1", b"abc"))
 
 
@@ -74,16 +74,16 @@ class Talk:
         self._socket.sendall(data)
 
     def close(self) -> None:
-        """As a process that is killed: what was written before is still delivered."""
+        """Closes like a killed process: bytes that were already written are still delivered."""
         self._socket.shutdown(socket.SHUT_RDWR)
 
     def reset(self) -> None:
-        """As a process that is killed with bytes unread: the client may lose what was written before."""
+        """Closes like a process killed with unread input: the client may lose bytes that were already written."""
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._socket.close()
 
     def send_half(self, message: Any) -> None:
-        """The beginning of a frame."""
+        """Sends the first half of a frame."""
         frame = encode_frame(self.node.codec.encode(message))
         self._socket.sendall(frame[: len(frame) // 2])
 
@@ -174,19 +174,19 @@ class FakeNode:
 
     @property
     def connections(self) -> int:
-        """All that were ever made."""
+        """Counts all connections ever accepted."""
         return len(self._sockets)
 
     @property
     def open_connections(self) -> int:
-        """Those that the client has not ended."""
+        """Counts the connections that the client has not closed."""
         return len(self._sockets) - len(self.ended)
 
     def until(self, condition: Callable[[FakeNode], bool]) -> None:
-        """Waits until it holds."""
+        """Waits until the condition holds."""
         deadline = time.monotonic() + 30
         while not condition(self):
-            assert time.monotonic() < deadline, "it did not come to that"
+            assert time.monotonic() < deadline, "the condition did not hold within 30 s"
             threading.Event().wait(0.002)
 
     def on_message(self, talk: Talk, message: Any) -> None:
@@ -213,7 +213,7 @@ class FakeNode:
             talk.send(TablesAre(message.number, self._page(message)))
 
     def drop_connections(self) -> None:
-        """Close all connections with a reset, and go on listening: as after a fast restart."""
+        """Resets all connections and keeps listening, like a node after a fast restart."""
         for connection in self._sockets:
             try:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -236,7 +236,7 @@ class FakeNode:
             talk.send(FateIs(question.number, fate))
 
     def _page(self, asked: AskTables) -> list[Table]:
-        """What a node would answer, whose tables are called `tables`."""
+        """Returns the requested page of the tables named in `tables`."""
         names = [name for name in sorted(self.tables) if (name == asked.name if asked.name else name > asked.after)]
         return [Table(name, 1, [], [], []) for name in names[: asked.most]]
 
@@ -255,7 +255,7 @@ def _next(script: list[Step]) -> Step:
 
 
 def hangs(talk: Talk) -> None:
-    """A greeting that never comes: until the node is killed or the client goes."""
+    """Sends no greeting, and reads until the node is killed or the client disconnects."""
     while talk.read():
         continue
 
@@ -270,7 +270,7 @@ def closes(talk: Talk) -> None:
 
 
 def trickles(talk: Talk) -> None:
-    """Bytes of a Hello that takes longer than anybody waits."""
+    """Sends a Hello byte by byte, more slowly than any client waits."""
     talk.send_raw(b"\0\0\x03\xff")
     for _ in range(1_000):
         talk.send_raw(b"\x97")
@@ -278,14 +278,14 @@ def trickles(talk: Talk) -> None:
 
 
 def named(talk: Talk, call: Call) -> str:
-    """Tell the id of the attempt: its counter is the call's number."""
+    """Sends the attempt's id, whose counter is the call's number."""
     txn = txn_id(call.number)
     talk.send(Named(call.number, txn))
     return txn
 
 
 def answered(talk: Talk, call: Call) -> None:
-    """Named, then done: one row with the node's number and the first parameter, if there is one."""
+    """Sends `Named`, then `Done` with one row: the node's number and the first parameter, if any."""
     txn = named(talk, call)
     params = call.request.statements[0].params
     row = [talk.node.number, params[0] if isinstance(params, list) and params else None]
@@ -299,7 +299,7 @@ def opened(talk: Talk, begin: Begin) -> None:
 
 
 def ran(talk: Talk, within: Within) -> None:
-    """Of each statement one row with the node's number and the first parameter, if there is one."""
+    """Answers each statement with one row: the node's number and the first parameter, if any."""
     if within.verb == COMMIT:
         talk.send(Done(within.number, Reply(within.id, COMMITTED, 77, 1, ["s1"], [])))
         return
@@ -345,11 +345,11 @@ def lost_after_named(talk: Talk, call: Call) -> None:
 
 
 def silent(talk: Talk, call: Call) -> None:
-    """Neither an answer nor an end."""
+    """Neither answers nor closes the connection."""
 
 
 def stopped(talk: Talk, call: Call) -> None:
-    """As a process that is stopped: it reads nothing more, on any connection."""
+    """Stops reading on all connections, like a stopped process."""
     talk.node.running.clear()
 
 
@@ -363,7 +363,7 @@ def half_done(talk: Talk, call: Call) -> None:
 
 
 def strays(talk: Talk, call: Call) -> None:
-    """Answers to questions that nobody asked, without an end."""
+    """Keeps sending answers that match no request."""
     for number in range(100_000, 200_000):
         talk.send(StatusIs(number, {}))
         threading.Event().wait(0.01)

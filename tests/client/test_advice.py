@@ -1,4 +1,4 @@
-"""Nodes say where a call does best: the client turns there first, in both forms, while that node is sound."""
+"""Nodes recommend a gateway. Both clients try it first as long as it is healthy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MakeClient = Callable[..., Any]
 
 
 def asked(cluster: Any, count: int) -> list[int]:
-    """The nodes that answered so many calls."""
+    """Makes `count` calls and returns the nodes that answered."""
     return [cluster.execute("UPDATE").rows[0][0] for _ in range(count)]
 
 
@@ -25,7 +25,7 @@ def advising(node: MakeNode, *gateways: int) -> list[FakeNode]:
     return nodes
 
 
-def test_calls_turn_to_the_node_that_the_others_advise(node: MakeNode, client: MakeClient) -> None:
+def test_calls_go_to_the_advised_node(node: MakeNode, client: MakeClient) -> None:
     cluster = client(*advising(node, 2, 2, 2))
     assert asked(cluster, 6) == [1, 2, 2, 2, 2, 2]
 
@@ -35,12 +35,12 @@ def test_without_advice_each_call_begins_with_another_node(node: MakeNode, clien
     assert asked(cluster, 6) == [1, 2, 3, 1, 2, 3]
 
 
-def test_a_node_that_the_client_has_not_met_is_turned_to_when_it_has(node: MakeNode, client: MakeClient) -> None:
+def test_an_advised_node_is_preferred_once_the_client_has_met_it(node: MakeNode, client: MakeClient) -> None:
     cluster = client(*advising(node, 3, 3, 3))
     assert asked(cluster, 6) == [1, 2, 3, 3, 3, 3]
 
 
-def test_one_that_has_too_much_to_do_is_left_for_a_while(
+def test_calls_are_spread_for_a_while_when_the_advised_node_is_overloaded(
     node: MakeNode, client: MakeClient, surroundings: Still
 ) -> None:
     nodes = advising(node, 1, 1, 1)
@@ -54,7 +54,7 @@ def test_one_that_has_too_much_to_do_is_left_for_a_while(
     assert asked(cluster, 4)[1:] == [1, 1, 1]
 
 
-def test_one_that_is_gone_is_not_waited_for(node: MakeNode, client: MakeClient) -> None:
+def test_the_client_does_not_wait_for_a_dead_advised_node(node: MakeNode, client: MakeClient) -> None:
     nodes = advising(node, 1, 1, 1)
     cluster = client(*nodes)
     asked(cluster, 2)

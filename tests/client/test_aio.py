@@ -1,4 +1,4 @@
-"""What only the awaited form has: calls that are cancelled, and loops that come and go."""
+"""Tests cancellation and changing event loops, which only concern the async client."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Play = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def play(request: pytest.FixtureRequest) -> Play:
-    """Runs a scene on a loop of each kind; an error that only the loop saw fails it too."""
+    """Runs a scene on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
 
     def run(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
         unseen: list[dict[str, Any]] = []
@@ -51,14 +51,14 @@ async def until(node: FakeNode, condition: Callable[[FakeNode], bool]) -> None:
 
 
 def no_answer(question: object) -> None:
-    """The fate is not told."""
+    """Leaves the question about the fate unanswered."""
 
 
 def has_calls(node: FakeNode) -> bool:
     return len(node.calls) > 0
 
 
-# Where a call may be when it is cancelled: how the node plays, and how far the call has come.
+# The points at which a call is cancelled: (node options, script, condition that the call has got there).
 STEPS: dict[str, tuple[dict[str, Any], list[Any], Callable[[FakeNode], bool]]] = {
     "greeting": ({"greet": hangs}, [], lambda node: node.connections > 0),
     "before the name": ({}, [silent], has_calls),
@@ -87,7 +87,7 @@ def test_a_call_that_is_cancelled_ends_at_once_and_leaves_nothing_behind(node: M
     play(scene)
 
 
-def test_a_cancelled_call_is_no_reason_to_blame_the_node(node: MakeNode, play: Play) -> None:
+def test_a_cancelled_call_does_not_mark_the_node_as_failed(node: MakeNode, play: Play) -> None:
     n1, n2 = node(1, silent, answered), node(2)
 
     async def scene() -> None:
@@ -129,7 +129,7 @@ def test_a_call_that_is_cancelled_just_as_its_turn_comes_passes_it_on(node: Make
             first, second, third = (asyncio.create_task(cluster.execute("UPDATE")) for _ in range(3))
             await until(n1, has_calls)
             first.cancel()
-            await asyncio.sleep(0)  # first leaves, and second is called
+            await asyncio.sleep(0)  # the first call leaves and wakes the second
             second.cancel()
             assert (await third).row_count == 1
 
@@ -155,7 +155,7 @@ def test_a_connection_that_ended_while_the_loop_was_busy_is_not_used(node: MakeN
     async def scene() -> None:
         async with connect(n1) as cluster:
             await cluster.execute("UPDATE")
-            n1.drop_connections()  # and the loop has no turn before the next call
+            n1.drop_connections()  # the loop does not run before the next call
             assert (await cluster.execute("UPDATE")).row_count == 1
 
     play(scene)
@@ -174,7 +174,7 @@ def test_many_tasks_share_few_connections(node: MakeNode, play: Play) -> None:
     assert (n1.connections, n2.connections) == (2, 2)
 
 
-def test_a_large_request_is_taken_in_pieces_and_a_large_answer_too(node: MakeNode, play: Play) -> None:
+def test_large_requests_and_answers_are_transferred_in_pieces(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
     async def scene() -> None:
@@ -185,7 +185,7 @@ def test_a_large_request_is_taken_in_pieces_and_a_large_answer_too(node: MakeNod
     play(scene)
 
 
-def test_a_client_goes_on_in_the_next_loop_when_its_own_has_ended(node: MakeNode, play: Play) -> None:
+def test_a_client_works_in_a_new_loop_after_its_loop_has_closed(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     cluster = connect(n1)
 
@@ -200,7 +200,7 @@ def test_a_client_goes_on_in_the_next_loop_when_its_own_has_ended(node: MakeNode
     assert n1.connections == 2
 
 
-def test_a_client_is_refused_in_another_loop_while_its_own_lives(node: MakeNode, play: Play) -> None:
+def test_a_client_refuses_another_loop_while_its_loop_is_open(node: MakeNode, play: Play) -> None:
     cluster = connect(node(1))
 
     async def scene() -> None:

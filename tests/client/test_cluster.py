@@ -1,4 +1,4 @@
-"""The client against scripted nodes: what it answers, where it goes, and what it says when an answer is lost."""
+"""Tests the client against scripted nodes: its results, its choice of node, and its handling of lost answers."""
 
 from __future__ import annotations
 
@@ -69,14 +69,14 @@ def test_several_statements_are_one_call(node: MakeNode, client: MakeClient) -> 
     assert [each.expect_rows for each in call.request.statements] == [1, 1, 7]
 
 
-def test_a_query_reads_only_and_gives_rows(node: MakeNode, client: MakeClient) -> None:
+def test_a_query_is_read_only_and_returns_rows(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     rows = client(n1).query("SELECT", [3])
     assert (list(rows), len(rows), rows[0], rows.columns) == ([[1, 3]], 1, [1, 3], ["node", "param"])
     assert n1.calls[0].request.read_only is True
 
 
-def test_calls_one_after_the_other_share_a_connection(node: MakeNode, client: MakeClient) -> None:
+def test_consecutive_calls_share_a_connection(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     cluster = client(n1)
     for _ in range(5):
@@ -108,14 +108,14 @@ def test_threads_get_their_own_answers(node: MakeNode, client: MakeClient) -> No
     assert wrong == []
 
 
-def test_a_dead_node_is_passed_over(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
+def test_a_dead_node_is_skipped(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
     n1, n2 = node(1), node(2)
     n1.kill()
     assert client(n1, n2).execute("SELECT 1").rows[0][0] == 2
     assert surroundings.sleeps == []
 
 
-def test_a_restarted_node_is_connected_to_again(node: MakeNode, client: MakeClient) -> None:
+def test_the_client_reconnects_to_a_restarted_node(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     cluster = client(n1)
     cluster.execute("SELECT 1")
@@ -136,7 +136,7 @@ def test_no_call_is_sent_to_a_node_that_stopped_while_idle(
     assert len(n1.calls) == 1
 
 
-def test_a_call_lost_before_it_began_is_made_elsewhere(node: MakeNode, client: MakeClient) -> None:
+def test_a_call_lost_before_it_began_is_retried_on_another_node(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, lost_before_named), node(2)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert reply.results[0].rows[0][0] == 2
@@ -154,7 +154,7 @@ def test_a_loss_before_the_name_proves_nothing_unless_the_stream_ended_cleanly(
     assert (n2.calls, n2.questions) == ([], [])
 
 
-def test_a_lost_answer_of_a_commit_is_known_by_its_fate(node: MakeNode, client: MakeClient) -> None:
+def test_a_lost_commit_reply_is_resolved_by_its_fate(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, lost_after_named), node(2)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert (reply.id, reply.state, reply.commit_ts) == (txn_id(n1.calls[0].number), "committed", 99)
@@ -163,7 +163,7 @@ def test_a_lost_answer_of_a_commit_is_known_by_its_fate(node: MakeNode, client: 
     assert n2.calls == []
 
 
-def test_a_caller_that_needs_the_result_hears_that_it_is_lost(node: MakeNode, client: MakeClient) -> None:
+def test_execute_raises_results_lost_after_a_lost_commit_reply(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, lost_after_named), node(2)
     with pytest.raises(ResultsLost) as caught:
         client(n1, n2).execute("UPDATE")
@@ -171,14 +171,14 @@ def test_a_caller_that_needs_the_result_hears_that_it_is_lost(node: MakeNode, cl
     assert caught.value.info.transaction == txn_id(n1.calls[0].number)
 
 
-def test_a_lost_attempt_that_is_aborted_is_made_again_as_a_new_one(node: MakeNode, client: MakeClient) -> None:
+def test_a_lost_attempt_that_was_aborted_is_retried(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, lost_after_named), node(2, fate=aborted_fate)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert (reply.attempts, reply.results_lost) == (2, False)
     assert n2.calls[0].age == ""  # the time in an id may be older than the request
 
 
-def test_a_fence_is_asked_again_until_the_home_answers(node: MakeNode, client: MakeClient) -> None:
+def test_a_fence_is_retried_until_the_home_answers(node: MakeNode, client: MakeClient) -> None:
     answers = [Unavailable("no leader"), Unavailable("no leader"), Fate(txn_id(1), "committed", "happened", 5)]
     n1, n2 = node(1, lost_after_named), node(2, fate=lambda _: answers.pop(0))
     n1.fate = n2.fate
@@ -186,7 +186,7 @@ def test_a_fence_is_asked_again_until_the_home_answers(node: MakeNode, client: M
 
 
 @pytest.mark.parametrize("fate", [no_quorum, lambda question: Fate(question.id, EXPIRED, "unknown")])
-def test_an_outcome_is_unknown_only_if_the_fate_is(node: MakeNode, client: MakeClient, fate: Any) -> None:
+def test_an_outcome_is_unknown_only_if_the_fate_is_unknown(node: MakeNode, client: MakeClient, fate: Any) -> None:
     n1, n2 = node(1, lost_after_named, fate=fate), node(2, fate=fate)
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).execute("UPDATE")
@@ -194,12 +194,12 @@ def test_an_outcome_is_unknown_only_if_the_fate_is(node: MakeNode, client: MakeC
     assert n2.calls == []
 
 
-def test_a_gateway_that_does_not_know_is_not_the_last_word(node: MakeNode, client: MakeClient) -> None:
+def test_the_client_resolves_an_outcome_that_the_gateway_does_not_know(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, failed(OutcomeUnknown("stepped down", transaction=txn_id(1)))), node(2)
     assert client(n1, n2).submit(Request([Statement("UPDATE")], 5_000)).results_lost
 
 
-def test_a_node_that_falls_silent_after_the_name_is_fenced_at_another(
+def test_an_attempt_is_fenced_elsewhere_if_its_node_falls_silent_after_naming_it(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submission, "RESERVE_S", 4.8)
@@ -234,7 +234,7 @@ def test_a_lost_read_is_repeated_without_asking_for_its_fate(node: MakeNode, cli
     assert n2.questions == []
 
 
-def test_selects_alone_read_only_unless_the_request_says_otherwise(node: MakeNode, client: MakeClient) -> None:
+def test_a_request_of_plain_selects_is_read_only_by_default(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, reset_before_named), node(2)
     cluster = client(n1, n2)
     assert cluster.execute("Select 1").rows[0][0] == 2
@@ -268,7 +268,9 @@ WAITED = Conflict("its time was up", conflict=ConflictInfo(cause="timed_out", wa
 @pytest.mark.parametrize(
     "error", [ConstraintViolation("twice"), TransactionAborted("fenced"), BadRequest("no"), WAITED]
 )
-def test_what_a_retry_cannot_help_is_raised_at_once(node: MakeNode, client: MakeClient, error: StoreError) -> None:
+def test_an_error_that_a_retry_cannot_fix_is_raised_at_once(
+    node: MakeNode, client: MakeClient, error: StoreError
+) -> None:
     n1 = node(1, failed(error))
     with pytest.raises(type(error)) as caught:
         client(n1).execute("UPDATE")
@@ -284,7 +286,7 @@ def test_the_last_error_is_raised_when_the_time_is_up(node: MakeNode, client: Ma
     assert len(n1.calls) > 1
 
 
-def test_with_all_nodes_dead_it_is_unavailable_and_did_not_happen(node: MakeNode, client: MakeClient) -> None:
+def test_a_call_fails_as_unavailable_when_all_nodes_are_dead(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1), node(2)
     cluster = client(n1, n2)
     n1.kill()
@@ -296,13 +298,13 @@ def test_with_all_nodes_dead_it_is_unavailable_and_did_not_happen(node: MakeNode
         cluster.status()
 
 
-def test_another_secret_is_told_at_once(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
+def test_a_wrong_secret_fails_at_once(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
     with pytest.raises(AuthenticationFailed):
         client(node(1), secret=b"another").execute("SELECT 1")
     assert surroundings.sleeps == []
 
 
-def test_answers_of_other_numbers_are_passed_over(node: MakeNode, client: MakeClient) -> None:
+def test_answers_to_other_requests_are_ignored(node: MakeNode, client: MakeClient) -> None:
     def stray(talk: Talk, call: Call) -> None:
         talk.send(StatusIs(call.number - 1, {}))
         answered(talk, call)
@@ -310,7 +312,7 @@ def test_answers_of_other_numbers_are_passed_over(node: MakeNode, client: MakeCl
     assert client(node(1, stray)).execute("SELECT 1").rows == [[1, None]]
 
 
-def test_an_answer_of_another_kind_is_as_good_as_none(node: MakeNode, client: MakeClient) -> None:
+def test_an_answer_of_the_wrong_type_counts_as_lost(node: MakeNode, client: MakeClient) -> None:
     def confused(talk: Talk, call: Call) -> None:
         named(talk, call)
         talk.send(StatusIs(call.number, {}))
@@ -335,7 +337,7 @@ def test_a_value_that_cannot_be_sent_is_refused(node: MakeNode, client: MakeClie
 
 
 @pytest.mark.parametrize("params", ["x", b"x"])
-def test_parameters_that_are_one_text_are_refused(node: MakeNode, client: MakeClient, params: Any) -> None:
+def test_a_string_in_place_of_the_parameter_list_is_refused(node: MakeNode, client: MakeClient, params: Any) -> None:
     n1 = node(1)
     with pytest.raises(BadRequest, match="put it in a list"):
         client(n1).execute("SELECT $1", params)
@@ -358,12 +360,12 @@ def test_a_closed_client_opens_nothing(node: MakeNode, client: MakeClient) -> No
 
 
 @pytest.mark.parametrize("addresses", ["", "n1", "n1:", ":7101", "n1:0", "n1:70000", "n1:7101,", "n1:x"])
-def test_addresses_of_another_form_are_refused(addresses: str) -> None:
+def test_malformed_addresses_are_refused(addresses: str) -> None:
     with pytest.raises(ValueError, match="host:port"):
         Cluster.connect(addresses, secret="s")
 
 
-def test_a_done_without_a_name_is_an_answer(node: MakeNode, client: MakeClient) -> None:
+def test_done_is_accepted_without_a_preceding_named(node: MakeNode, client: MakeClient) -> None:
     def unnamed(talk: Talk, call: Call) -> None:
         from nodes.requests import Reply, Result
 

@@ -1,4 +1,4 @@
-"""Whatever nodes do at whichever step, a call is over by its time-out and says what happened; in virtual time."""
+"""However the nodes misbehave, a call ends within its timeout and reports the true outcome. Time is virtual."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Scene:
         self.calls = Calls(Pool(addresses, Credential.given(CLIENT, SECRET), self.surroundings, Limits()), timeout)
 
     def ask(self, call: Any) -> Any:
-        """What the call gives, or the StoreError that it raises; within its time-out."""
+        """Returns the call's result or its StoreError, and asserts that it ended within the timeout."""
         begun = self.world.now
         try:
             return run(call)
@@ -58,20 +58,18 @@ class Scene:
     def submit(self, statements: list[Statement], key: str = "") -> Any:
         return self.ask(self.calls.submit(Request(statements, round(self.timeout * 1000), key=key)))
 
-    def is_even(self) -> bool:
-        """Every right to a connection was given back."""
+    def all_released(self) -> bool:
+        """Returns whether every connection permit was released."""
         return self.calls._pool._admission._in_use == [0] * len(self.surroundings.plans)
 
 
 @settings(max_examples=1_000, deadline=None)
 @given(casts, timeouts, st.sampled_from(("", KEY)))
-def test_a_write_is_over_in_time_and_its_outcome_is_what_happened(
-    cast: list[list[Plan]], timeout: float, key: str
-) -> None:
+def test_a_write_ends_in_time_and_reports_its_true_outcome(cast: list[list[Plan]], timeout: float, key: str) -> None:
     scene = Scene(cast, timeout)
     told = scene.submit(WRITE, key)
     committed = scene.world.committed()
-    assert len(committed) <= 1, "it happened twice"
+    assert len(committed) <= 1, "the write committed twice"
     if not isinstance(told, StoreError):
         assert committed == [told.id]
     elif told.info.outcome == DID_NOT_HAPPEN:
@@ -80,31 +78,31 @@ def test_a_write_is_over_in_time_and_its_outcome_is_what_happened(
         assert committed == [told.info.transaction]
     else:
         assert told.info.outcome == UNKNOWN
-    assert scene.is_even()
+    assert scene.all_released()
 
 
 @settings(max_examples=300, deadline=None)
 @given(casts, timeouts)
-def test_a_read_is_over_in_time_and_never_unknown(cast: list[list[Plan]], timeout: float) -> None:
+def test_a_read_ends_in_time_and_is_never_unknown(cast: list[list[Plan]], timeout: float) -> None:
     scene = Scene(cast, timeout)
     told = scene.submit(READ)
     assert not isinstance(told, StoreError) or told.info.outcome == DID_NOT_HAPPEN
-    assert scene.is_even()
+    assert scene.all_released()
 
 
 @settings(max_examples=300, deadline=None)
 @given(casts, timeouts, st.booleans())
-def test_a_question_is_over_in_time(cast: list[list[Plan]], timeout: float, fence: bool) -> None:
+def test_fate_fence_and_status_end_in_time(cast: list[list[Plan]], timeout: float, fence: bool) -> None:
     scene = Scene(cast, timeout)
     scene.ask(scene.calls.fence(txn_id(1)) if fence else scene.calls.fate(txn_id(1)))
     scene.ask(scene.calls.status())
-    assert scene.is_even()
+    assert scene.all_released()
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.lists(plans, min_size=1, max_size=3), min_size=2, max_size=2))
-def test_with_one_node_well_a_read_succeeds_unless_another_one_keeps_it_waiting(cast: list[list[Plan]]) -> None:
-    """Who goes on sending and never answers is taken for one that is at work."""
+def test_one_healthy_node_suffices_for_a_read_unless_another_keeps_it_waiting(cast: list[list[Plan]]) -> None:
+    """The client assumes that a node is still working as long as it keeps sending."""
     keeps_waiting = ("trickles", "strays", "named, trickles", "named, strays")
     for plan in (plan for plans in cast for plan in plans):
         plan.handshake = "hangs" if plan.handshake in keeps_waiting else plan.handshake
@@ -114,8 +112,8 @@ def test_with_one_node_well_a_read_succeeds_unless_another_one_keeps_it_waiting(
 
 
 @pytest.mark.parametrize(("call", "longest_s"), [("named, silent", 2.5), ("takes nothing", 5.0), ("silent", 0.0)])
-def test_a_node_that_stops_is_left_long_before_the_time_is_up(call: str, longest_s: float) -> None:
-    """A named transaction is fenced elsewhere and made again; a query only goes elsewhere."""
+def test_a_stopped_node_is_abandoned_long_before_the_timeout(call: str, longest_s: float) -> None:
+    """A named transaction is fenced and retried on another node. A query is simply retried there."""
     scene = Scene([[Plan()], [Plan(call=call, commits=False)]], 10.0)
     if longest_s:
         assert scene.submit(WRITE).state == "committed"
@@ -126,12 +124,15 @@ def test_a_node_that_stops_is_left_long_before_the_time_is_up(call: str, longest
 
 
 @pytest.mark.parametrize("step", [field.name for field in fields(Plan) if field.type == "str"])
-def test_each_thing_that_may_go_wrong_is_survived_where_it_can_be(step: str) -> None:
-    """With one node failing in each way and one well, a write is answered. Without a key it is unknown where nobody
-    could know; under a key only if the node goes on sending, so that it is taken for one that is at work."""
+def test_the_client_survives_every_recoverable_fault(step: str) -> None:
+    """A write succeeds with one healthy and one faulty node.
+
+    Without a key, the outcome is unknown only where no client could know it. With a key, the write fails only if the
+    faulty node keeps sending and so seems to be working.
+    """
     for does in {"dial": DIALS, "handshake": HANDSHAKES, "call": CALLS, "fate": FATES}[step]:
         broken = Plan(**{step: does})  # type: ignore[arg-type]
-        scene = Scene([[Plan()], [broken]], 10.0)  # the second one is turned to first
+        scene = Scene([[Plan()], [broken]], 10.0)  # the client tries the second node first
         told = scene.submit(WRITE)
         keyed = Scene([[Plan()], [broken]], 10.0).submit(WRITE, KEY)
         assert isinstance(keyed, StoreError) == ((step, does) == ("call", "strays")), (does, keyed)

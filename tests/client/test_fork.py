@@ -1,4 +1,4 @@
-"""A process that forks, as web servers and Celery do once a program is loaded: parent and child share no connection."""
+"""Parent and child share no connection after a fork. Web servers and Celery fork after loading a program."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def sockets():
 options = {"secret": os.environ["SECRET"], "timeout": 60}
 """
 
-# Forks while one call is under way and one connection is idle. Each process tells how many sockets it has to the node
-# and that it can go on; the child both before and after its own call.
+# The program forks while one call is running and one connection is idle. Each process prints its number of sockets to
+# the node and the result of a new call. The child counts before and after that call.
 BLOCKING = """
 cluster = Cluster.connect(sys.argv[1], **options)
 cluster.execute("SELECT 1")
@@ -76,7 +76,9 @@ asyncio.run(parent())
 
 
 @pytest.mark.parametrize("program", [BLOCKING, AWAITED], ids=["blocking", "awaited"])
-def test_a_forked_child_shares_no_connection_and_both_go_on(node: Callable[..., FakeNode], program: str) -> None:
+def test_a_forked_child_shares_no_connection_and_both_processes_keep_working(
+    node: Callable[..., FakeNode], program: str
+) -> None:
     n1 = node(1, answered, silent, answered)
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "SECRET": SECRET.decode()}
     address = "{}:{}".format(*n1.address)

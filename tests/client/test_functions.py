@@ -1,4 +1,4 @@
-"""Functions of an interactive transaction, run again while that helps."""
+"""`run` calls a function in an interactive transaction, and retries it as long as that can help."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MakeNode = Callable[..., FakeNode]
 Play = Callable[..., Any]
 
 
-def test_a_function_is_run_committed_and_gives_its_result(node: MakeNode, play: Play) -> None:
+def test_run_commits_and_returns_the_result_of_the_function(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
     async def transfer(txn: Any, source: int, amount: int = 0) -> int:
@@ -41,9 +41,7 @@ def test_a_function_is_run_committed_and_gives_its_result(node: MakeNode, play: 
 
 @pytest.mark.parametrize("error", [Conflict("wounded"), GONE])
 @pytest.mark.parametrize("at", ["statement", "commit"])
-def test_what_is_lost_is_run_again_with_the_age_of_the_first(
-    node: MakeNode, play: Play, error: StoreError, at: str
-) -> None:
+def test_a_retry_keeps_the_age_of_the_first_attempt(node: MakeNode, play: Play, error: StoreError, at: str) -> None:
     n1 = node(1, fate=aborted_fate)
     n1.within = [refused(error)] * 2 + [ran] if at == "statement" else [ran, refused(error), ran, refused(error), ran]
 
@@ -59,7 +57,7 @@ def test_what_is_lost_is_run_again_with_the_age_of_the_first(
     assert asked(n1)[-2:] == [("run", 1), ("commit", 2)]
 
 
-def test_the_age_that_an_error_names_counts(node: MakeNode, play: Play) -> None:
+def test_a_retry_uses_the_age_from_the_error(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [refused(Conflict("wounded", detail={"age": "cd" * 20})), ran]
 
@@ -77,7 +75,9 @@ WAITED = Conflict("its time was up", conflict=ConflictInfo(cause="timed_out", wa
 
 
 @pytest.mark.parametrize("error", [ConstraintViolation("there is one"), WAITED, ValueError("a fault of the function")])
-def test_what_a_retry_cannot_help_is_rolled_back_and_raised(node: MakeNode, play: Play, error: Exception) -> None:
+def test_an_error_that_a_retry_cannot_fix_rolls_back_and_is_raised(
+    node: MakeNode, play: Play, error: Exception
+) -> None:
     n1 = node(1)
 
     async def work(txn: Any) -> None:
@@ -92,8 +92,8 @@ def test_what_a_retry_cannot_help_is_rolled_back_and_raised(node: MakeNode, play
     assert asked(n1) == [("run", 1), ("rollback", 0)]
 
 
-@pytest.mark.parametrize("before", [[], [lost]], ids=["", "an answer was lost, and had by asking again"])
-def test_a_function_that_takes_longer_than_its_time_leaves_no_locks_behind(
+@pytest.mark.parametrize("before", [[], [lost]], ids=["", "after a resent request"])
+def test_a_function_that_exceeds_its_timeout_leaves_no_locks(
     node: MakeNode, play: Play, surroundings: Any, before: list[Any]
 ) -> None:
     n1 = node(1)
@@ -111,7 +111,7 @@ def test_a_function_that_takes_longer_than_its_time_leaves_no_locks_behind(
     assert asked(n1) == [("run", 1)] * (len(before) + 1) + [("rollback", 0)]
 
 
-def test_who_has_more_time_than_a_node_waits_for_a_lock_waits_again(node: MakeNode, play: Play) -> None:
+def test_a_lock_timeout_is_retried_if_the_caller_has_time_left(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [refused(WAITED), ran]
 
@@ -125,7 +125,7 @@ def test_who_has_more_time_than_a_node_waits_for_a_lock_waits_again(node: MakeNo
     assert asked(n1) == [("run", 1), ("run", 1), ("commit", 2)]
 
 
-def test_a_commit_of_a_function_that_is_fenced_is_run_again(node: MakeNode, play: Play) -> None:
+def test_a_function_is_retried_if_its_commit_was_fenced(node: MakeNode, play: Play) -> None:
     n1 = node(1, fate=aborted_fate)
     n1.within = [lost, refused(GONE), ran]
 
@@ -140,7 +140,7 @@ def test_a_commit_of_a_function_that_is_fenced_is_run_again(node: MakeNode, play
 
 
 def lose_for_ever(node: MakeNode, play: Play) -> FakeNode:
-    """A function that is run for two seconds, and wounded each time."""
+    """Runs a function for two seconds against a node that wounds every attempt."""
     n1 = node(1)
     n1.within = [refused(Conflict("wounded"))]
 
@@ -155,11 +155,11 @@ def lose_for_ever(node: MakeNode, play: Play) -> FakeNode:
     return n1
 
 
-def test_a_function_that_loses_for_ever_ends_with_its_time(node: MakeNode, play: Play) -> None:
+def test_retries_end_at_the_timeout(node: MakeNode, play: Play) -> None:
     assert len(lose_for_ever(node, play).asked) > 5
 
 
-def test_a_node_that_closes_at_once_costs_nothing_but_a_try(node: MakeNode, play: Play) -> None:
+def test_a_node_that_closes_at_once_costs_only_one_try(node: MakeNode, play: Play) -> None:
     n1, n2 = node(1, greet=closes), node(2)
 
     async def scene(cluster: Any) -> None:
@@ -170,7 +170,7 @@ def test_a_node_that_closes_at_once_costs_nothing_but_a_try(node: MakeNode, play
     assert asked(n2) == [("run", 1), ("commit", 2)]
 
 
-def test_between_runs_lie_random_pauses_each_up_to_twice_as_long_within_the_time(
+def test_retries_back_off_exponentially_with_jitter_within_the_timeout(
     node: MakeNode, play: Play, surroundings: Any
 ) -> None:
     chances = itertools.cycle([0.0, 0.999, 0.5])
@@ -185,7 +185,7 @@ def test_between_runs_lie_random_pauses_each_up_to_twice_as_long_within_the_time
 
 
 @pytest.mark.parametrize("is_told", [True, False])
-def test_a_commit_of_which_nothing_was_heard_is_settled_and_its_function_not_run_again(
+def test_a_lost_commit_is_resolved_without_running_the_function_again(
     node: MakeNode, play: Play, is_told: bool
 ) -> None:
     n1 = node(1) if is_told else node(1, fate=lambda question: Unavailable("no leader"))
@@ -210,7 +210,7 @@ def test_a_commit_of_which_nothing_was_heard_is_settled_and_its_function_not_run
     assert {(question.id, question.fence) for question in n1.questions} == {(calls[0], True)}
 
 
-def test_a_function_goes_on_without_an_age_that_has_become_too_old(node: MakeNode, play: Play) -> None:
+def test_a_retry_drops_an_age_that_has_become_too_old(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.begin = [opened, refused(BadRequest("the age is older than a transaction may become")), opened]
     n1.within = [refused(Conflict("wounded", detail={"age": "cd" * 32})), ran]

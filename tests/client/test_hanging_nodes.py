@@ -1,4 +1,4 @@
-"""Over real sockets, in both forms: a node that stops at any step keeps no call beyond its time-out."""
+"""A node that hangs at any step cannot hold a call beyond its timeout. Both clients run over real sockets."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ from tests.client.fake_node import (
     txn_id,
 )
 
-TIMEOUT_S, GRACE_S = 0.5, 1.0  # the grace is for a machine at work; test_deadlines.py has none
+TIMEOUT_S, GRACE_S = 0.5, 1.0  # the grace allows for a busy machine; test_deadlines.py has none
 GREETINGS: list[Any] = [hangs, half_a_hello, closes, trickles]
 STEPS: list[Any] = [silent, stopped, silent_after_named, half_done, lost_within_named, strays]
 
 
 def no_answer(question: object) -> None:
-    """The fate is not told."""
+    """Leaves the question about the fate unanswered."""
 
 
 @pytest.fixture
 def connect(form: str) -> Iterator[Callable[[str], Any]]:
-    """Makes a client on the real clock."""
+    """Returns a factory for clients that use the real clock."""
     clients: list[Any] = []
 
     def make(addresses: str) -> Any:
@@ -57,7 +57,7 @@ def connect(form: str) -> Iterator[Callable[[str], Any]]:
 
 
 def must_be_over_in_time(cluster: Any) -> None:
-    """Each kind of call, all at once."""
+    """Makes every kind of call concurrently, and asserts that each fails in time."""
 
     def take(call: Callable[[], Any]) -> float:
         begun = time.monotonic()
@@ -83,17 +83,21 @@ def addresses_of(*nodes: FakeNode) -> str:
 
 
 @pytest.mark.parametrize("greet", GREETINGS)
-def test_a_node_that_does_not_greet(node: Callable[..., FakeNode], connect: Callable[[str], Any], greet: Any) -> None:
+def test_calls_end_in_time_if_no_node_greets(
+    node: Callable[..., FakeNode], connect: Callable[[str], Any], greet: Any
+) -> None:
     must_be_over_in_time(connect(addresses_of(node(1, greet=greet), node(2, greet=greet))))
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_node_that_does_not_answer(node: Callable[..., FakeNode], connect: Callable[[str], Any], step: Any) -> None:
+def test_calls_end_in_time_if_no_node_answers(
+    node: Callable[..., FakeNode], connect: Callable[[str], Any], step: Any
+) -> None:
     must_be_over_in_time(connect(addresses_of(node(1, step, fate=no_answer), node(2, step, fate=no_answer))))
 
 
-def test_a_node_that_takes_no_connection(connect: Callable[[str], Any]) -> None:
-    """Its queue of connections is full, as that of a host that drops packets: connecting does not end."""
+def test_calls_end_in_time_if_connecting_hangs(connect: Callable[[str], Any]) -> None:
+    """The listen backlog is full, so connecting hangs as it does when a host drops packets."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         waiting = [socket.socket() for _ in range(3)]
         try:
@@ -106,7 +110,9 @@ def test_a_node_that_takes_no_connection(connect: Callable[[str], Any]) -> None:
                 each.close()
 
 
-def test_a_name_that_is_not_found_in_time(connect: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_end_in_time_if_name_resolution_hangs(
+    connect: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     look_up, released = socket.getaddrinfo, threading.Event()
 
     def slow(host: Any, *args: Any, **options: Any) -> Any:
@@ -123,7 +129,7 @@ def test_a_name_that_is_not_found_in_time(connect: Callable[[str], Any], monkeyp
         released.set()
 
 
-def test_both_forms_have_the_same_names() -> None:
+def test_both_clients_have_the_same_methods() -> None:
     def names(cls: type) -> set[str]:
         return {name for name in dir(cls) if not name.startswith("_")}
 

@@ -1,4 +1,4 @@
-"""Interactive transactions: what is asked, in which order, and where."""
+"""Tests which requests an interactive transaction sends, in which order and to which node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MakeNode = Callable[..., FakeNode]
 Play = Callable[..., Any]
 
 
-def test_a_block_begins_asks_in_order_and_commits(node: MakeNode, play: Play) -> None:
+def test_a_block_begins_sends_its_requests_in_order_and_commits(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
     async def scene(cluster: Any) -> None:
@@ -46,7 +46,7 @@ async def fail_within(cluster: Any) -> None:
         raise ZeroDivisionError
 
 
-def test_an_exception_rolls_back_and_goes_on(node: MakeNode, play: Play) -> None:
+def test_an_exception_rolls_back_and_propagates(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
     async def scene(cluster: Any) -> None:
@@ -57,7 +57,7 @@ def test_an_exception_rolls_back_and_goes_on(node: MakeNode, play: Play) -> None
     assert asked(n1) == [("run", 1), ("rollback", 0)]
 
 
-def test_a_rollback_that_fails_is_not_raised_over_the_exception(node: MakeNode, play: Play) -> None:
+def test_a_failed_rollback_does_not_mask_the_exception(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [ran, refused(Unavailable("not now"))]
 
@@ -70,7 +70,7 @@ def test_a_rollback_that_fails_is_not_raised_over_the_exception(node: MakeNode, 
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback"])
-def test_what_is_over_takes_no_more_calls_and_is_not_ended_twice(node: MakeNode, play: Play, end: str) -> None:
+def test_an_ended_transaction_refuses_further_calls(node: MakeNode, play: Play, end: str) -> None:
     n1 = node(1)
 
     async def scene(cluster: Any) -> None:
@@ -84,7 +84,7 @@ def test_what_is_over_takes_no_more_calls_and_is_not_ended_twice(node: MakeNode,
     assert [what for what, _ in asked(n1)] == [end]
 
 
-def test_what_is_not_begun_or_begun_twice_is_refused(node: MakeNode, play: Play) -> None:
+def test_use_before_begin_and_a_second_begin_are_refused(node: MakeNode, play: Play) -> None:
     async def scene(cluster: Any) -> None:
         txn = cluster.transaction()
         with pytest.raises(BadRequest, match="not begun"):
@@ -96,7 +96,7 @@ def test_what_is_not_begun_or_begun_twice_is_refused(node: MakeNode, play: Play)
     play([node(1)], scene)
 
 
-def test_a_failed_statement_leaves_the_rest_to_the_caller(node: MakeNode, play: Play) -> None:
+def test_the_caller_can_recover_from_a_failed_statement(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [ran, refused(ConstraintViolation("there is one")), ran]
 
@@ -111,7 +111,7 @@ def test_a_failed_statement_leaves_the_rest_to_the_caller(node: MakeNode, play: 
     assert asked(n1) == [("save", 1), ("run", 2), ("back to", 3), ("commit", 4)]
 
 
-def test_what_cannot_be_sent_uses_no_number_up(node: MakeNode, play: Play) -> None:
+def test_an_unsendable_statement_uses_no_sequence_number(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
     async def scene(cluster: Any) -> None:
@@ -124,7 +124,7 @@ def test_what_cannot_be_sent_uses_no_number_up(node: MakeNode, play: Play) -> No
     assert asked(n1) == [("run", 1), ("commit", 2)]
 
 
-def test_the_holder_is_asked_first_whoever_began_it(node: MakeNode, play: Play) -> None:
+def test_requests_go_first_to_the_node_that_holds_the_transaction(node: MakeNode, play: Play) -> None:
     n1, n2, n3 = node(1), node(2), node(3)
 
     async def scene(cluster: Any) -> None:
@@ -140,7 +140,7 @@ def test_the_holder_is_asked_first_whoever_began_it(node: MakeNode, play: Play) 
         }
 
 
-def test_an_age_is_handed_on(node: MakeNode, play: Play) -> None:
+def test_begin_sends_the_given_age(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
     async def scene(cluster: Any) -> None:
@@ -151,7 +151,7 @@ def test_an_age_is_handed_on(node: MakeNode, play: Play) -> None:
     assert [each.age for each in n1.received if isinstance(each, Begin)] == ["ab" * 20]
 
 
-def test_two_things_at_once_are_refused(node: MakeNode) -> None:
+def test_concurrent_calls_are_refused(node: MakeNode) -> None:
     n1 = node(1)
     n1.within = [silent, ran]
 
@@ -171,10 +171,10 @@ def test_two_things_at_once_are_refused(node: MakeNode) -> None:
     assert asked(n1) == [("run", 1), ("rollback", 0)]
 
 
-# -- a transaction that another program began
+# -- adopted transactions, which another program began
 
 
-def test_what_is_asked_of_another_programs_transaction_has_no_number(node: MakeNode, play: Play) -> None:
+def test_requests_in_an_adopted_transaction_have_no_sequence_number(node: MakeNode, play: Play) -> None:
     n1, n2 = node(1), node(2)
 
     async def scene(cluster: Any) -> None:
@@ -188,7 +188,7 @@ def test_what_is_asked_of_another_programs_transaction_has_no_number(node: MakeN
     assert (asked(n1), asked(n2)) == ([], [("run", 0), ("commit", 0)])
 
 
-def test_a_lost_statement_of_another_programs_transaction_is_not_repeated(node: MakeNode, play: Play) -> None:
+def test_a_lost_statement_in_an_adopted_transaction_is_not_repeated(node: MakeNode, play: Play) -> None:
     n1, n2 = node(1), node(2)
     n1.within = n2.within = [lost]
 
@@ -201,7 +201,7 @@ def test_a_lost_statement_of_another_programs_transaction_is_not_repeated(node: 
     assert asked(n1, n2) == [("run", 0)]
 
 
-def test_a_lost_commit_of_another_programs_transaction_is_settled(node: MakeNode, play: Play) -> None:
+def test_a_lost_commit_of_an_adopted_transaction_is_resolved(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [lost]
 
@@ -213,7 +213,7 @@ def test_a_lost_commit_of_another_programs_transaction_is_settled(node: MakeNode
 
 
 @pytest.mark.parametrize("id", ["t1", "", "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"])
-def test_what_is_no_id_is_found_nowhere(node: MakeNode, play: Play, id: str) -> None:
+def test_a_malformed_id_is_not_found(node: MakeNode, play: Play, id: str) -> None:
     async def scene(cluster: Any) -> None:
         with pytest.raises(NotFound):
             cluster.opened(id)

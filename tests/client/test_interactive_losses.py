@@ -1,4 +1,4 @@
-"""Interactive transactions: what is told when answers are lost, and when the transaction is."""
+"""Tests what an interactive transaction reports when an answer or the transaction itself is lost."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Play = Callable[..., Any]
 
 
 @pytest.mark.parametrize("loss", [lost, refused(Unavailable("its node is not reached"))])
-def test_what_was_lost_is_asked_again_elsewhere_under_its_number(node: MakeNode, play: Play, loss: Any) -> None:
+def test_a_lost_request_is_resent_to_another_node_with_the_same_number(node: MakeNode, play: Play, loss: Any) -> None:
     n1, n2 = node(1), node(2)
     n1.within = [loss]
 
@@ -32,7 +32,7 @@ def test_what_was_lost_is_asked_again_elsewhere_under_its_number(node: MakeNode,
     assert asked(n2) == [("run", 1), ("commit", 2)]
 
 
-def test_a_holder_that_is_not_reached_is_given_up_after_a_while(node: MakeNode, play: Play) -> None:
+def test_the_client_eventually_gives_up_on_an_unreachable_holder(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [refused(Unavailable("its node is not reached"))]
 
@@ -51,7 +51,9 @@ def test_a_holder_that_is_not_reached_is_given_up_after_a_while(node: MakeNode, 
 
 
 @pytest.mark.parametrize("error", [Conflict("wounded", detail={"age": "ab" * 20}), GONE])
-def test_a_transaction_that_is_lost_says_so_to_every_later_call(node: MakeNode, play: Play, error: StoreError) -> None:
+def test_a_lost_transaction_raises_the_same_error_on_every_later_call(
+    node: MakeNode, play: Play, error: StoreError
+) -> None:
     n1 = node(1)
     n1.within = [ran, refused(error)]
 
@@ -71,7 +73,7 @@ def test_a_transaction_that_is_lost_says_so_to_every_later_call(node: MakeNode, 
     assert asked(n1) == [("run", 1), ("run", 2)]
 
 
-def test_an_error_that_names_the_age_ends_it_whatever_its_code(node: MakeNode, play: Play) -> None:
+def test_any_error_with_an_age_ends_the_transaction(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [refused(Unavailable("no leader", detail={"age": "ab" * 20}))]
 
@@ -84,7 +86,7 @@ def test_an_error_that_names_the_age_ends_it_whatever_its_code(node: MakeNode, p
     assert asked(n1) == [("run", 1)]
 
 
-def test_a_statement_whose_answer_is_late_can_only_be_rolled_back(node: MakeNode, play: Play) -> None:
+def test_only_rollback_is_allowed_after_a_statement_timed_out(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [refused(Unavailable("its node did not answer by the deadline", retryable=False))]
 
@@ -102,7 +104,7 @@ def test_a_statement_whose_answer_is_late_can_only_be_rolled_back(node: MakeNode
 
 
 @pytest.mark.parametrize("error", [GONE, Conflict("wounded"), TransactionAborted("it was idle", sqlstate="25P03")])
-def test_a_rollback_of_what_is_gone_is_one(node: MakeNode, play: Play, error: StoreError) -> None:
+def test_rolling_back_a_lost_transaction_succeeds(node: MakeNode, play: Play, error: StoreError) -> None:
     n1 = node(1)
     n1.within = [ran, refused(error)]
 
@@ -115,7 +117,7 @@ def test_a_rollback_of_what_is_gone_is_one(node: MakeNode, play: Play, error: St
     assert asked(n1) == [("run", 1), ("rollback", 0)]
 
 
-def test_a_lost_commit_is_asked_again(node: MakeNode, play: Play) -> None:
+def test_a_lost_commit_is_resent(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [ran, lost, ran]
 
@@ -157,7 +159,7 @@ def test_a_commit_that_is_fenced_did_not_happen(node: MakeNode, play: Play) -> N
     assert asked(n1) == [("commit", 1)]
 
 
-def test_a_commit_of_which_nothing_can_be_learnt_is_unknown_in_time(node: MakeNode, play: Play) -> None:
+def test_an_unresolvable_commit_raises_outcome_unknown(node: MakeNode, play: Play) -> None:
     n1 = node(1, fate=lambda question: Unavailable("no leader"))
     n1.within = [lost]
 
@@ -171,9 +173,7 @@ def test_a_commit_of_which_nothing_can_be_learnt_is_unknown_in_time(node: MakeNo
 
 
 @pytest.mark.parametrize("loss", [lost, refused(GONE)])
-def test_a_commit_of_what_its_node_does_not_know_and_that_is_aborted_says_so(
-    node: MakeNode, play: Play, loss: Any
-) -> None:
+def test_committing_a_forgotten_and_aborted_transaction_raises_aborted(node: MakeNode, play: Play, loss: Any) -> None:
     n1 = node(1, fate=aborted_fate)
     n1.within = [loss, refused(GONE)]
 
@@ -201,7 +201,7 @@ def test_a_failed_transaction_may_go_back_to_a_savepoint(node: MakeNode, play: P
 
 
 @pytest.mark.parametrize("error", [TransactionAborted("a statement had failed"), Conflict("wounded")])
-def test_a_commit_that_is_refused_ends_it(node: MakeNode, play: Play, error: StoreError) -> None:
+def test_a_refused_commit_ends_the_transaction(node: MakeNode, play: Play, error: StoreError) -> None:
     n1 = node(1)
     n1.within = [refused(error)]
 

@@ -1,4 +1,4 @@
-"""Requests under an idempotency key: a lost answer is asked for again, and nothing is told that may not be so."""
+"""With an idempotency key, the client resends a request whose answer was lost, and never guesses the outcome."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ FIRST = txn_id(1)
 
 
 def repeated(id: str = FIRST) -> Callable[[Talk, Call], None]:
-    """The home says that the key belongs to this id already."""
+    """Returns a step which answers that the key already belongs to `id`."""
 
     def step(talk: Talk, call: Call) -> None:
         results = [Result([], [], 1)]
@@ -64,22 +64,20 @@ def test_a_key_travels_with_its_request(node: MakeNode, client: MakeClient) -> N
     assert [call.request.key for call in n1.calls] == [KEY, KEY, KEY, ""]
 
 
-def test_what_is_no_key_is_refused_before_anything_is_asked(node: MakeNode, client: MakeClient) -> None:
+def test_a_malformed_key_is_refused_before_anything_is_sent(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     with pytest.raises(BadRequest, match="a key is a UUID with dashes"):
         client(n1).execute("INSERT", idempotency_key="order 12")
     assert n1.calls == []
 
 
-def test_a_repeat_of_an_earlier_call_is_told_as_one(node: MakeNode, client: MakeClient) -> None:
+def test_a_repeat_of_an_earlier_call_is_marked_as_repeated(node: MakeNode, client: MakeClient) -> None:
     reply = client(node(1, repeated())).submit(INSERT)
     assert (reply.repeated, reply.id, reply.attempts, reply.results[0].row_count) == (True, FIRST, 1, 1)
 
 
 @pytest.mark.parametrize("loss", [lost_after_named, reset_before_named, stopped])
-def test_a_lost_answer_is_asked_for_again_and_comes_with_its_results(
-    node: MakeNode, client: MakeClient, loss: Any
-) -> None:
+def test_resending_recovers_a_lost_answer_with_its_results(node: MakeNode, client: MakeClient, loss: Any) -> None:
     n1, n2 = node(1, loss), node(2)
     reply = client(n1, n2).submit(INSERT)
     assert (reply.results[0].rows, reply.results_lost, reply.attempts) == ([[2, None]], False, 2)
@@ -87,61 +85,61 @@ def test_a_lost_answer_is_asked_for_again_and_comes_with_its_results(
     assert n1.questions + n2.questions == []
 
 
-def test_what_this_call_did_itself_is_no_repeat(node: MakeNode, client: MakeClient) -> None:
+def test_a_commit_by_the_same_call_is_not_marked_as_repeated(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1, lost_after_named)
     n2 = node(2, lambda talk, call: repeated(txn_id(n1.calls[0].number))(talk, call))
     reply = client(n1, n2).submit(INSERT)
     assert (reply.repeated, reply.results_lost) == (False, False)
 
 
-def test_a_refusal_after_a_loss_is_told_when_the_lost_attempt_is_fenced(node: MakeNode, client: MakeClient) -> None:
+def test_a_refusal_after_a_loss_is_raised_once_the_lost_attempt_is_fenced(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, lost_after_named), node(2, failed(ConstraintViolation("there is one")), fate=aborted_fate)
     with pytest.raises(ConstraintViolation):
         client(n1, n2).submit(INSERT)
     assert [(question.id, question.fence) for question in n2.questions] == [(txn_id(n1.calls[0].number), True)]
 
 
-def test_a_refusal_after_a_loss_gives_way_to_the_commit_of_the_lost_attempt(node: MakeNode, client: MakeClient) -> None:
-    """It met its own row: the first attempt committed while the second was refused."""
+def test_the_commit_of_a_lost_attempt_overrides_a_later_refusal(node: MakeNode, client: MakeClient) -> None:
+    """The first attempt committed, so the second one collided with its row."""
     n1, n2 = node(1, lost_after_named), node(2, failed(ConstraintViolation("there is one")))
     reply = client(n1, n2).submit(INSERT)
     assert (reply.id, reply.commit_ts, reply.results_lost) == (txn_id(n1.calls[0].number), 99, True)
 
 
-def test_a_refusal_after_an_attempt_that_has_no_name_leaves_it_unknown(node: MakeNode, client: MakeClient) -> None:
-    """It may still be on its way; its id was never heard, so that nobody can fence it."""
+def test_a_refusal_after_an_unnamed_attempt_leaves_the_outcome_unknown(node: MakeNode, client: MakeClient) -> None:
+    """The first attempt may still be running. The client never received its id and so cannot fence it."""
     n1, n2 = node(1, reset_before_named), node(2, failed(ConstraintViolation("there is one")))
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).submit(INSERT)
     assert (caught.value.info.transaction, caught.value.info.retryable) == (KEY, True)
 
 
-def test_an_attempt_that_never_began_leaves_nothing_open(node: MakeNode, client: MakeClient) -> None:
+def test_an_attempt_that_never_began_leaves_no_doubt(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, lost_before_named), node(2, failed(ConstraintViolation("there is one")))
     with pytest.raises(ConstraintViolation):
         client(n1, n2).submit(INSERT)
 
 
-def test_a_key_of_another_request_says_all_about_the_attempts_before(node: MakeNode, client: MakeClient) -> None:
+def test_key_reused_also_settles_the_earlier_attempts(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, reset_before_named), node(2, failed(KeyReused("belongs to another")))
     with pytest.raises(KeyReused):
         client(n1, n2).submit(INSERT)
 
 
-def test_an_unknown_outcome_of_the_gateway_is_asked_for_again(node: MakeNode, client: MakeClient) -> None:
+def test_the_request_is_resent_if_the_gateway_does_not_know_the_outcome(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1, failed(OutcomeUnknown("too late", transaction=KEY)), answered)
     assert client(n1).submit(INSERT).attempts == 2
 
 
-def test_a_time_out_without_any_answer_is_unknown_and_names_the_key(node: MakeNode, client: MakeClient) -> None:
+def test_a_timeout_without_any_answer_is_unknown_and_names_the_key(node: MakeNode, client: MakeClient) -> None:
     request = Request([Statement("INSERT")], 300, key=KEY)
     with pytest.raises(OutcomeUnknown) as caught:
         client(node(1, silent)).submit(request)
     assert caught.value.info.transaction == KEY
 
 
-def test_a_time_out_of_named_attempts_is_settled_by_fencing_them(node: MakeNode, client: MakeClient) -> None:
-    """Without using up the key: the caller may send it again."""
+def test_named_attempts_are_fenced_after_a_timeout(node: MakeNode, client: MakeClient) -> None:
+    """The key itself is not fenced, so the caller may send it again."""
     n1 = node(1, silent_after_named, fate=aborted_fate)
     with pytest.raises(Unavailable):
         client(n1).submit(Request([Statement("INSERT")], 300, key=KEY))
@@ -154,7 +152,7 @@ def test_a_conflict_is_tried_again_under_the_same_key(node: MakeNode, client: Ma
     assert [(call.request.key, call.age) for call in n1.calls] == [(KEY, ""), (KEY, "ab" * 20)]
 
 
-def test_a_select_under_a_key_is_made_again_like_any_other(node: MakeNode, client: MakeClient) -> None:
+def test_a_select_with_a_key_is_retried_like_any_other(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, lost_after_named), node(2)
     client(n1, n2).submit(Request([Statement("SELECT 1")], 4_000, key=KEY))
     assert len(n2.calls) == 1
@@ -171,13 +169,13 @@ def test_fate_and_fence_take_a_key_and_a_time(node: MakeNode, client: MakeClient
 
 
 @pytest.mark.parametrize("since", [datetime(2026, 1, 2), -1])  # noqa: DTZ001 (the point of it)
-def test_a_since_that_makes_no_sense_is_refused(node: MakeNode, client: MakeClient, since: Any) -> None:
+def test_an_invalid_since_is_refused(node: MakeNode, client: MakeClient, since: Any) -> None:
     with pytest.raises(BadRequest):
         client(node(1)).fate(KEY, since=since)
 
 
 @pytest.mark.parametrize("key", ["0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2fz", KEY[:-1], "{" + KEY + "}", ""])
-def test_what_is_neither_id_nor_key_is_found_nowhere(node: MakeNode, client: MakeClient, key: str) -> None:
+def test_a_malformed_key_is_not_found(node: MakeNode, client: MakeClient, key: str) -> None:
     n1 = node(1)
     with pytest.raises(NotFound):
         client(n1).fate(key)

@@ -1,4 +1,4 @@
-"""The connections of a client, in both forms: how many there are, who waits, when they are closed, who is tried."""
+"""Tests the connection pool of both clients: its limits, its queue, idle connections and the choice of node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MakeClient = Callable[..., Any]
 
 
 class Gate:
-    """A step that answers when it is opened, and knows how many calls stand before it."""
+    """A step that holds calls in `waiting` and answers them once it is opened."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[Talk, Any]] = []
@@ -45,7 +45,7 @@ def call_all(threads: ThreadPoolExecutor, cluster: Any, count: int) -> list[Futu
     return [threads.submit(cluster.execute, "SELECT $1", [number]) for number in range(count)]
 
 
-def test_no_node_gets_more_connections_than_it_may(node: MakeNode, client: MakeClient, threads: Any) -> None:
+def test_no_node_gets_more_than_max_connections(node: MakeNode, client: MakeClient, threads: Any) -> None:
     gate = Gate()
     n1, n2 = node(1, gate), node(2, gate)
     cluster = client(n1, n2, max_connections=3, timeout=30.0)
@@ -56,7 +56,9 @@ def test_no_node_gets_more_connections_than_it_may(node: MakeNode, client: MakeC
     assert (n1.connections, n2.connections) == (3, 3)
 
 
-def test_who_finds_no_free_connection_in_time_did_nothing(node: MakeNode, client: MakeClient, threads: Any) -> None:
+def test_a_call_that_gets_no_connection_in_time_did_not_happen(
+    node: MakeNode, client: MakeClient, threads: Any
+) -> None:
     gate = Gate()
     n1 = node(1, gate)
     cluster = client(n1, max_connections=1, timeout=30.0)
@@ -90,7 +92,7 @@ def test_a_call_that_waits_is_served_when_the_one_before_it_fails(
     assert (first.result().row_count, second.result().row_count) == (1, 1)
 
 
-def test_who_came_first_is_served_first(node: MakeNode, client: MakeClient, threads: Any) -> None:
+def test_calls_are_served_in_order_of_arrival(node: MakeNode, client: MakeClient, threads: Any) -> None:
     gate = Gate()
     n1 = node(1, gate)
     cluster = client(n1, max_connections=1, timeout=30.0)
@@ -104,7 +106,7 @@ def test_who_came_first_is_served_first(node: MakeNode, client: MakeClient, thre
     assert [call.request.statements[0].params for call in n1.calls] == [[number] for number in range(6)]
 
 
-def test_closing_a_client_refuses_who_waits_and_lets_calls_end(
+def test_closing_a_client_refuses_waiting_calls_and_lets_running_calls_finish(
     node: MakeNode, client: MakeClient, threads: Any
 ) -> None:
     gate = Gate()
@@ -138,7 +140,7 @@ def test_a_connection_that_was_idle_for_too_long_is_closed(
     assert n1.connections == 5
 
 
-def test_a_connection_from_before_a_new_credential_is_not_used_any_more(
+def test_connections_are_replaced_when_the_credential_changes(
     node: MakeNode, client: MakeClient, tmp_path: Path
 ) -> None:
     file = tmp_path / "secret"
@@ -152,9 +154,7 @@ def test_a_connection_from_before_a_new_credential_is_not_used_any_more(
         assert n1.connections == connections
 
 
-def test_one_call_a_second_looks_whether_a_node_is_back(
-    node: MakeNode, client: MakeClient, surroundings: Still
-) -> None:
+def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
     n1, n2 = node(1, greet=hangs), node(2)
     cluster = client(n1, n2, connect_timeout=0.1)
 
@@ -173,7 +173,7 @@ def test_one_call_a_second_looks_whether_a_node_is_back(
     assert {cluster.execute("SELECT 1").rows[0][0] for _ in range(4)} == {1, 2}
 
 
-def test_a_silent_node_is_left_before_the_time_is_up_and_its_idle_connections_are_doubted(
+def test_a_silent_node_is_abandoned_early_and_its_idle_connections_are_distrusted(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nodes.client.exchange.SILENCE_S", 0.1)
@@ -185,10 +185,10 @@ def test_a_silent_node_is_left_before_the_time_is_up_and_its_idle_connections_ar
     assert cluster.query("SELECT 1")[0][0] == 2
 
 
-def test_a_call_that_takes_long_is_waited_for_while_its_node_is_there(
+def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And its connection, which still owes an answer, is not used again."""
+    """A connection that still owes an answer is not reused."""
     monkeypatch.setattr("nodes.client.exchange.SILENCE_S", 0.05)
     pings = threading.Semaphore(0)
 
@@ -207,9 +207,7 @@ def test_a_call_that_takes_long_is_waited_for_while_its_node_is_there(
     assert n2.connections == 0
 
 
-def test_a_call_that_ran_out_of_time_makes_no_node_lose_its_other_connections(
-    node: MakeNode, client: MakeClient, threads: Any
-) -> None:
+def test_a_timeout_closes_only_the_connection_of_its_call(node: MakeNode, client: MakeClient, threads: Any) -> None:
     gate = Gate()
     n1 = node(1, gate, gate, silent, answered)
     cluster = client(n1, timeout=30.0)
@@ -238,14 +236,12 @@ def test_a_call_that_ran_out_of_time_makes_no_node_lose_its_other_connections(
         {"connect_timeout": -1},
     ],
 )
-def test_options_that_make_no_sense_are_refused_at_once(
-    node: MakeNode, client: MakeClient, options: dict[str, Any]
-) -> None:
+def test_invalid_options_are_refused_at_once(node: MakeNode, client: MakeClient, options: dict[str, Any]) -> None:
     with pytest.raises(ValueError):
         client(node(1), **options)
 
 
-def test_a_call_without_time_is_refused_before_anything_is_asked(node: MakeNode, client: MakeClient) -> None:
+def test_an_invalid_timeout_is_refused_before_anything_is_sent(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     cluster = client(n1)
     for timeout in (0, -1, float("nan"), float("inf")):

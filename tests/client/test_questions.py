@@ -1,4 +1,4 @@
-"""What may be asked any number of times: fates, fences, the state of the cluster; in both forms."""
+"""Tests the idempotent calls of both clients: fate, fence and status."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ def test_a_fate_is_asked_at_another_node_if_one_is_down(node: MakeNode, client: 
     assert [(each.id, each.fence) for each in n2.questions] == [(txn_id(4), False)]
 
 
-def test_a_fence_is_told_as_one(node: MakeNode, client: MakeClient) -> None:
+def test_fence_sets_the_fence_flag(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1, fate=aborted_fate)
     assert client(n1).fence(txn_id(4)).state == "aborted"
     assert n1.questions[0].fence
 
 
-def test_a_fence_that_nobody_confirms_may_stand(node: MakeNode, client: MakeClient) -> None:
+def test_an_unconfirmed_fence_has_an_unknown_outcome(node: MakeNode, client: MakeClient) -> None:
     cluster = client(node(1, fate=no_quorum))
     with pytest.raises(OutcomeUnknown) as caught:
         cluster.fence(txn_id(4))
     assert caught.value.info.transaction == txn_id(4)
 
 
-def test_a_fate_that_nobody_tells_is_unknown_and_no_refusal(node: MakeNode, client: MakeClient) -> None:
-    """ "Did not happen" would be taken for the fate."""
+def test_an_unavailable_fate_raises_outcome_unknown(node: MakeNode, client: MakeClient) -> None:
+    """A caller would mistake an error with "did not happen" for the transaction's fate."""
     silent = node(1)
     silent.kill()
     for cluster in (client(node(2, fate=no_quorum)), client(silent)):
@@ -50,7 +50,7 @@ def test_a_fate_that_nobody_tells_is_unknown_and_no_refusal(node: MakeNode, clie
         assert (caught.value.info.transaction, caught.value.info.retryable) == (txn_id(4), True)
 
 
-def test_what_is_no_id_is_not_asked_for(node: MakeNode, client: MakeClient) -> None:
+def test_a_malformed_id_is_not_sent(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     for text in ("", "t1", "x" * 41, "é" * 41):
         with pytest.raises(NotFound):
@@ -58,7 +58,7 @@ def test_what_is_no_id_is_not_asked_for(node: MakeNode, client: MakeClient) -> N
     assert n1.questions == []
 
 
-def test_the_status_is_what_a_node_tells(node: MakeNode, client: MakeClient) -> None:
+def test_status_returns_the_report_of_a_node(node: MakeNode, client: MakeClient) -> None:
     cluster = client(node(1))
     assert cluster.status() == {"node": 1, "wide": True}
     assert cluster.status(wide=False) == {"node": 1, "wide": False}

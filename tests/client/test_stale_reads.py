@@ -1,4 +1,4 @@
-"""Reads that may be old, and session tokens, as the client asks for them."""
+"""Tests how the client sends stale reads and session tokens."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MakeClient = Callable[..., Cluster]
 
 
 @pytest.mark.parametrize("age", [2, 2.0, timedelta(seconds=2)])
-def test_how_old_it_may_be_and_the_session_token_go_with_the_request(
+def test_the_request_carries_max_staleness_and_the_session_token(
     node: MakeNode, client: MakeClient, age: float | timedelta
 ) -> None:
     n1 = node(1)
@@ -56,7 +56,7 @@ def test_a_session_token_is_the_newest_timestamp_of_a_reply(node: MakeNode, clie
     ],
     ids=str,
 )
-def test_an_age_or_a_token_that_cannot_be_is_refused_before_anything_is_asked(
+def test_an_invalid_staleness_or_token_is_refused_before_anything_is_sent(
     node: MakeNode, client: MakeClient, wrong: dict[str, Any]
 ) -> None:
     n1 = node(1)
@@ -65,7 +65,7 @@ def test_an_age_or_a_token_that_cannot_be_is_refused_before_anything_is_asked(
     assert n1.calls == []
 
 
-def test_the_nodes_take_turns_whatever_they_advise(node: MakeNode, client: MakeClient) -> None:
+def test_stale_reads_rotate_over_the_nodes_despite_advice(node: MakeNode, client: MakeClient) -> None:
     nodes = [node(number) for number in (1, 2, 3)]
     for each in nodes:
         each.gateway = 2

@@ -1,4 +1,4 @@
-"""Statements of another form than the client's: told what was given and what is wanted, before a node is asked."""
+"""The client refuses a malformed statement before it contacts a node, and says what it got and what it expects."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ FORM = r"\(sql, params\) or \(sql, params, expect_rows\), not "
         ([("SELECT :a", {1: 2})], "the names of parameters are texts"),
     ],
 )
-def test_a_list_of_statements_of_another_form_is_refused(
+def test_a_malformed_list_of_statements_is_refused(
     node: MakeNode, client: MakeClient, statements: Any, words: str
 ) -> None:
     n1 = node(1)
@@ -46,7 +46,7 @@ def test_a_list_of_statements_of_another_form_is_refused(
 
 
 @pytest.mark.parametrize("params", [1, None, 1.5])
-def test_a_parameter_that_is_no_list_is_refused(node: MakeNode, client: MakeClient, params: Any) -> None:
+def test_parameters_that_are_not_a_list_are_refused(node: MakeNode, client: MakeClient, params: Any) -> None:
     n1 = node(1)
     with pytest.raises(BadRequest, match=f"not {type(params).__name__}: put it in a list"):
         client(n1).query("SELECT $1", params)
@@ -54,7 +54,7 @@ def test_a_parameter_that_is_no_list_is_refused(node: MakeNode, client: MakeClie
 
 
 @pytest.mark.parametrize("second", ["SELECT 2", ("SELECT $1", 2), ("SELECT $1", [[2]])])
-def test_the_statement_of_another_form_is_told_by_its_number(node: MakeNode, client: MakeClient, second: Any) -> None:
+def test_the_error_gives_the_index_of_the_malformed_statement(node: MakeNode, client: MakeClient, second: Any) -> None:
     with pytest.raises(BadRequest) as refused:
         client(node(1)).execute_many([("SELECT 1", []), second])
     assert refused.value.info.statement == 1
@@ -68,7 +68,7 @@ def nested(depth: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("value", [[1], (1,), {1}, {1: 2}, {"a": 1}, nested(982), nested(10_000), object()], ids=type)
-def test_a_parameter_that_is_no_value_is_refused(node: MakeNode, client: MakeClient, value: Any) -> None:
+def test_a_parameter_of_an_unsupported_type_is_refused(node: MakeNode, client: MakeClient, value: Any) -> None:
     n1 = node(1)
     for params, name in (([1, value], "2"), ({"b": value}, "b")):
         with pytest.raises(
@@ -80,10 +80,10 @@ def test_a_parameter_that_is_no_value_is_refused(node: MakeNode, client: MakeCli
 
 
 class Words(str):
-    """As Django's SafeString."""
+    """A subclass of str, like Django's SafeString."""
 
 
-def test_what_is_sent_as_a_text_or_as_bytes_is_a_value() -> None:
+def test_types_that_are_sent_as_text_or_bytes_are_accepted() -> None:
     values = [UUID(int=1), Decimal("1.5"), date(2026, 1, 1), Words("x"), bytearray(b"x"), datetime.now(UTC), None, True]
     assert statement("SELECT 1", values).params == values
 

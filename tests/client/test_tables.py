@@ -1,4 +1,4 @@
-"""The client's questions about tables: page after page, one by name."""
+"""The client lists tables page by page, or fetches one by name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "TABLES_PER_PAGE", 2)
 
 
-def test_all_tables_come_over_several_questions(node: MakeNode, client: MakeClient) -> None:
+def test_all_tables_are_fetched_in_several_pages(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     n1.tables = NAMES
     assert [table.name for table in client(n1).tables()] == NAMES
@@ -29,7 +29,7 @@ def test_all_tables_come_over_several_questions(node: MakeNode, client: MakeClie
     ("after", "limit", "found"),
     [("", 0, []), ("", 3, NAMES[:3]), ("b", 2, NAMES[2:4]), ("b", None, NAMES[2:]), ("bb", 9, NAMES[2:]), ("e", 1, [])],
 )
-def test_a_part_of_the_tables_is_given(
+def test_after_and_limit_select_a_part_of_the_tables(
     node: MakeNode, client: MakeClient, after: str, limit: int | None, found: list[str]
 ) -> None:
     n1 = node(1)
@@ -37,7 +37,7 @@ def test_a_part_of_the_tables_is_given(
     assert [table.name for table in client(n1).tables(after, limit)] == found
 
 
-def test_a_table_is_found_by_its_name_alone(node: MakeNode, client: MakeClient) -> None:
+def test_a_table_is_found_only_by_its_exact_name(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     n1.tables = NAMES
     assert client(n1).table("c").name == "c"

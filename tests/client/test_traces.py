@@ -1,4 +1,4 @@
-"""What the client asks of the nodes' memory, and that it asks another node when one is gone."""
+"""Tests the client's calls for transaction lists, traces and notes, and their failover to another node."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]
 
 
-def test_a_page_of_transactions_is_asked_with_filter_limit_and_cursor(node: MakeNode, client: MakeClient) -> None:
+def test_a_page_of_transactions_is_requested_with_filter_limit_and_cursor(node: MakeNode, client: MakeClient) -> None:
     cluster = client(node(1))
     assert cluster.transactions().next == "newest 50 "
     assert cluster.transactions("slow", 3, after="x").next == "slow 3 x"
 
 
-def test_a_trace_is_asked_by_id(node: MakeNode, client: MakeClient) -> None:
+def test_a_trace_is_requested_by_id(node: MakeNode, client: MakeClient) -> None:
     trace = client(node(1)).trace(txn_id(4))
     assert (trace.id, trace.since_us) == (txn_id(4), {1: 5})
 
@@ -35,7 +35,7 @@ def test_another_node_is_asked_when_one_is_gone(node: MakeNode, client: MakeClie
     assert cluster.trace(txn_id(4)).since_us == {2: 5}
 
 
-def test_what_is_no_id_is_not_found_and_nobody_is_asked(node: MakeNode, client: MakeClient) -> None:
+def test_a_malformed_id_is_not_found_without_asking_a_node(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     with pytest.raises(NotFound):
         client(n1).trace("nonsense")
@@ -51,14 +51,14 @@ def test_many_notes_go_in_one_message(node: MakeNode, client: MakeClient) -> Non
 
 
 @pytest.mark.parametrize("wrong", [(txn_id(4), "now", "prepared", "billing", ""), (txn_id(4), 5), "prepared", None])
-def test_what_is_no_note_is_refused_and_nobody_is_told(wrong: Any, node: MakeNode, client: MakeClient) -> None:
+def test_a_malformed_note_is_refused_and_nothing_is_sent(wrong: Any, node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     with pytest.raises(BadRequest, match="none was kept"):
         client(n1).note([(txn_id(4), 5, "prepared", "billing", ""), wrong])
     assert n1.received == []
 
 
-def test_no_node_no_page(node: MakeNode, client: MakeClient) -> None:
+def test_listing_is_unavailable_without_a_node(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     n1.kill()
     with pytest.raises(Unavailable):

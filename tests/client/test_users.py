@@ -1,4 +1,4 @@
-"""A client that asks for the users of its program: everything that it asks carries their numbers, in both forms."""
+"""A client that acts on behalf of a user puts that user's number into every request."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def users(node: FakeNode) -> list[tuple[type, int]]:
     return [(type(message), message.user) for message in node.received]
 
 
-def test_what_is_asked_for_a_user_carries_its_number(node: MakeNode, client: MakeClient) -> None:
+def test_requests_on_behalf_of_a_user_carry_the_user_number(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     program = client(n1)
     user = program.on_behalf_of(7)
@@ -33,7 +33,7 @@ def test_what_is_asked_for_a_user_carries_its_number(node: MakeNode, client: Mak
     assert n1.connections == 1
 
 
-def test_so_does_everything_in_its_interactive_transactions(node: MakeNode, play: Play) -> None:
+def test_interactive_requests_carry_the_user_number(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
     async def scene(cluster: Any) -> None:
@@ -45,6 +45,6 @@ def test_so_does_everything_in_its_interactive_transactions(node: MakeNode, play
 
 
 @pytest.mark.parametrize("number", [-1, ids.MAX_USER + 1])
-def test_a_number_that_no_id_has_room_for_is_refused(node: MakeNode, client: MakeClient, number: int) -> None:
+def test_a_user_number_that_does_not_fit_into_an_id_is_refused(node: MakeNode, client: MakeClient, number: int) -> None:
     with pytest.raises(BadRequest, match="a user is a number from 0 to 16777215"):
         client(node(1)).on_behalf_of(number)

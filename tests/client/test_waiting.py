@@ -1,4 +1,4 @@
-"""How the blocking form waits: for long enough, for enough bytes, and never past its time."""
+"""The blocking socket waits until enough bytes have arrived, but never beyond its timeout."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def pair() -> Iterator[Pair]:
         yield BlockingSocket(mine), other
 
 
-def test_it_wakes_up_for_enough_bytes_and_gives_all_that_came(pair: Pair) -> None:
+def test_receive_waits_for_enough_bytes_and_returns_all_of_them(pair: Pair) -> None:
     mine, other = pair
     other.sendall(b"x" * 10)
     other.sendall(b"y" * 10)
     assert run(mine.receive(30, least=20)) == b"x" * 10 + b"y" * 10
 
 
-def test_when_the_time_is_up_it_gives_what_there_is(pair: Pair) -> None:
-    """The kernel also gives it when something else has interrupted the wait, which is rare."""
+def test_receive_returns_partial_data_at_the_timeout(pair: Pair) -> None:
+    """Tries three times, because in rare cases an interruption makes the kernel return the data early."""
     mine, other = pair
     waited_s = []
     for _ in range(3):
@@ -50,7 +50,7 @@ def test_when_the_time_is_up_it_gives_what_there_is(pair: Pair) -> None:
         run(mine.receive(0.05))
 
 
-def test_the_end_is_not_waited_for(pair: Pair) -> None:
+def test_receive_returns_at_once_at_the_end_of_the_stream(pair: Pair) -> None:
     mine, other = pair
     other.sendall(b"x" * 10)
     other.shutdown(socket.SHUT_WR)
@@ -58,7 +58,7 @@ def test_the_end_is_not_waited_for(pair: Pair) -> None:
     assert run(mine.receive(30, least=20)) == b""
 
 
-def test_it_is_quiet_until_anything_comes(pair: Pair) -> None:
+def test_a_socket_is_quiet_until_something_arrives(pair: Pair) -> None:
     mine, other = pair
     assert mine.is_quiet()
     run(mine.send(b"?", 30))

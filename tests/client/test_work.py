@@ -1,4 +1,4 @@
-"""Work that another thread cancels ends at once, and asks the nodes for nothing more."""
+"""When another thread cancels a `Work`, its calls end at once and send nothing more."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from nodes.client.work import Cancelled, Work
 from nodes.errors import StoreError
 from tests.client.fake_node import SECRET, FakeNode, answered, hangs, named
 
-PATIENCE_S = 60.0  # of each call; a test that waits for it has failed
+PATIENCE_S = 60.0  # the timeout of each call; a test that reaches it has failed
 WRITE = "UPDATE a SET b = 1"
 
 Node = Callable[..., FakeNode]
@@ -31,7 +31,7 @@ def connect(node: FakeNode, **options: int) -> Cluster:
 
 
 def begin(threads: ThreadPoolExecutor, work: Work, call: Callable[[], object]) -> Future[object]:
-    """The call, in another thread, as part of `work`."""
+    """Starts the call in another thread as part of `work`."""
 
     def within() -> object:
         with work:
@@ -86,7 +86,7 @@ def test_a_call_that_is_connected_to_a_silent_node_ends(node: Node, threads: Thr
         check_cancelled(call)
 
 
-def test_nothing_is_asked_after_the_cancellation(node: Node) -> None:
+def test_nothing_is_sent_after_the_cancellation(node: Node) -> None:
     willing = node(1)
     with connect(willing) as client:
         client.execute(WRITE)
@@ -98,7 +98,7 @@ def test_nothing_is_asked_after_the_cancellation(node: Node) -> None:
         assert client.execute(WRITE).row_count == 1  # the thread is free again
 
 
-def test_connections_that_were_given_back_are_left_alone(node: Node) -> None:
+def test_cancelling_does_not_close_released_connections(node: Node) -> None:
     willing = node(1)
     with connect(willing) as client:
         for _ in range(3):
@@ -109,8 +109,8 @@ def test_connections_that_were_given_back_are_left_alone(node: Node) -> None:
         assert willing.connections == 1
 
 
-def test_a_call_is_cancelled_at_any_moment_or_not_at_all(node: Node, threads: ThreadPoolExecutor) -> None:
-    """Many calls over few connections, each cancelled at some moment: none hangs, and none breaks another one."""
+def test_cancellation_is_safe_at_any_moment(node: Node, threads: ThreadPoolExecutor) -> None:
+    """Cancels many calls over few connections at arbitrary moments. None may hang or break another."""
     willing = node(1)
     with connect(willing, max_connections=2) as client:
 

@@ -1,8 +1,8 @@
-"""Nodes and a clock in memory: the client's own code over a world where nothing takes real time.
+"""Runs the real client code against in-memory nodes in virtual time.
 
-A `VirtualNode` plays a plan: what it does at each step of each conversation, and when. The `World` keeps what became of
-every attempt, also of those that a node begins after the client has given up. So a test can say exactly when a call
-must be over, and compare what it was told with what happened.
+A `VirtualNode` follows a plan that says what it does at each step of a connection, and when. The `World` records the
+outcome of every attempt, including those that begin after the client has given up. A test can therefore check exactly
+when a call ended, and compare its result with what happened.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.client.fake_node import SECRET, txn_id
 requests: Codec[FromClient] = Codec(FromClient)
 answers: Codec[ToClient] = Codec(ToClient)
 
-# What a node may do instead of dialling, of its part of the handshake, and of its answer to a call or a question.
+# The possible behaviours of a node when it is dialled, in the handshake, on a call and on a question about a fate.
 DIALS = ("well", "refused", "hangs")
 HANDSHAKES = ("well", "hangs", "closes", "half", "trickles", "garbage")
 CALLS = (
@@ -40,7 +40,10 @@ FATES = ("well", "later", "silent", "closes", "resets", "half", "trickles", "str
 
 @dataclass
 class Plan:
-    """One conversation. `delay`: seconds before each thing that the node does; `commits`: what it begins."""
+    """A node's behaviour on one connection.
+
+    The node waits `delay` seconds before each action. `commits` says whether the attempts that it begins commit.
+    """
 
     dial: str = "well"
     handshake: str = "well"
@@ -52,7 +55,7 @@ class Plan:
 
 @dataclass
 class World:
-    """The clock, and what became of every attempt; of those under one key the first that commits is the only one."""
+    """Holds the clock and the outcome of every attempt. Only the first attempt to commit under a key succeeds."""
 
     now: float = 100.0
     states: dict[str, str] = field(default_factory=dict)
@@ -78,7 +81,7 @@ class World:
         return self.states.setdefault(id, ABORTED)
 
     def committed(self) -> list[str]:
-        """In the end, when every node has done what it will do."""
+        """Returns the ids that are committed once every node has finished its work."""
         self._settle(math.inf)
         return [id for id, state in self.states.items() if state == COMMITTED]
 
@@ -91,7 +94,7 @@ class World:
 
 
 class VirtualSurroundings(Surroundings):
-    """`plans[node]` are that node's conversations in their order; the last one repeats."""
+    """`plans[node]` has one plan for each connection to that node, in order. The last plan repeats."""
 
     def __init__(self, world: World, plans: dict[int, list[Plan]]) -> None:
         self.world = world
@@ -123,12 +126,12 @@ class VirtualSurroundings(Surroundings):
         raise AssertionError("one call at a time never waits for a connection")
 
 
-# What the node writes: bytes, b"" for the end, None for a reset, or what it will know only when it writes.
+# A node writes bytes, b"" to close, None to reset, or a function that computes the bytes when they arrive.
 Coming = bytes | None | Callable[[], bytes]
 
 
 class VirtualSocket:
-    """The client's end; what the node will write is kept with the time at which it comes."""
+    """The client's end of a connection. It queues the node's writes by their arrival time."""
 
     def __init__(self, world: World, plan: Plan) -> None:
         self.is_open = True
@@ -149,7 +152,7 @@ class VirtualSocket:
         self._node.receive(data)
 
     async def receive(self, seconds: float, least: int = 1) -> bytes:
-        assert self.is_open, "a closed connection is not read from"
+        assert self.is_open, "the client read from a closed connection"
         until, taken = self._world.now + max(0.0, seconds), b""
         while len(taken) < least:
             if not self._coming or self._coming[0][0] > until:
@@ -158,7 +161,7 @@ class VirtualSocket:
             at, order, data = heapq.heappop(self._coming)
             self._world.now = max(self._world.now, at)
             piece = data() if callable(data) else data
-            if not piece and taken:  # the end, or a reset: behind what came before
+            if not piece and taken:  # earlier bytes are delivered before a close or reset
                 heapq.heappush(self._coming, (at, order, piece))
                 break
             if piece is None:
@@ -181,7 +184,7 @@ class VirtualSocket:
 
 
 class VirtualNode:
-    """Plays its plan over one socket."""
+    """Follows its plan on one socket."""
 
     def __init__(self, socket: VirtualSocket, world: World, plan: Plan) -> None:
         self.takes_nothing = False
@@ -240,7 +243,7 @@ class VirtualNode:
             self._spoilt(does.removesuffix(", begins"), b"")
 
     def _end(self, call: Call, txn: str) -> Done | Failed:
-        """What the node says of its attempt now."""
+        """Returns the answer that matches the attempt's current state."""
         is_done = self._world.state(txn) == COMMITTED
         known = txn if is_done else self._world.bound.get(call.request.key, "")
         if known:
@@ -250,7 +253,7 @@ class VirtualNode:
         return Failed(call.number, error.info)
 
     def _spoilt(self, how: str, frame: bytes) -> None:
-        """Write the frame as it should be, or something else, and then nothing more."""
+        """Writes the frame if `how` is "well". Otherwise misbehaves in that way and ignores all further input."""
         delay = self._plan.delay
         if how == "well":
             self._socket.write(delay, frame)
@@ -263,7 +266,7 @@ class VirtualNode:
         elif how == "resets":
             self._socket.write(delay, None)
         elif how == "trickles":
-            for place in range(len(frame) - 1):  # whole only after a time that nobody waits for
+            for place in range(len(frame) - 1):  # the frame never completes
                 self._socket.write(delay + place * 0.3, frame[place : place + 1])
         elif how == "strays":
             for place in range(2_000):

@@ -1,4 +1,4 @@
-"""Scenes are played on asyncio's own loop and on uvloop."""
+"""Runs async tests on asyncio's default loop and on uvloop."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.runtime.scene import WAIT_S, Scene
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def play(request: pytest.FixtureRequest) -> Scene:
-    """Runs a scene on a loop of each kind; an error that only the loop saw fails it too."""
+    """Runs a scene on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
 
     def run(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
         unseen: list[dict[str, Any]] = []

@@ -1,4 +1,4 @@
-"""A node's transport with a memory, and hand-made peers and clients, over real sockets on 127.0.0.1."""
+"""Provides a transport that records its events, and hand-driven peers and clients, on real sockets at 127.0.0.1."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ Scene = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
 @dataclass(eq=False)
 class Node:
-    """A transport and all that it told."""
+    """A transport with a record of every callback and log line."""
 
     number: int
     ports: dict[int, int]
@@ -101,7 +101,7 @@ def free_ports(count: int) -> dict[int, int]:
 
 @asynccontextmanager
 async def running(count: int = 1, **options: Any) -> AsyncIterator[list[Node]]:
-    """Nodes n1.. that all know each other; connected, if there are several."""
+    """Starts `count` nodes, and waits until they are all connected to each other."""
     ports = free_ports(count)
     nodes = [Node(number, ports, options) for number in ports]
     try:
@@ -120,7 +120,7 @@ async def stranger(node: Node) -> tuple[asyncio.StreamReader, asyncio.StreamWrit
 
 
 async def enter(node: Node, number: int = 0, secret: bytes = b"", **changes: Any) -> asyncio.StreamWriter:
-    """Connect as a client, or as the node `number`, by hand."""
+    """Connects as the node `number`, or as a client if it is 0."""
     reader, writer = await stranger(node)
     await shake_hands(reader, writer, number, secret, **changes)
     return writer
@@ -129,14 +129,14 @@ async def enter(node: Node, number: int = 0, secret: bytes = b"", **changes: Any
 async def shake_hands(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, secret: bytes = b"", **changes: Any
 ) -> list[bytes]:
-    """Returns what came right behind the handshake."""
+    """Performs the handshake, and returns the frames that arrived directly after it."""
     fields = {"format": FORMAT, "role": NODE if number else CLIENT, "node": number, "cluster": CLUSTER}
     hello = Hello(**{**fields, "incarnation": b"i%d" % number, "nonce": random.randbytes(32), **changes})
     handshake, splitter = Handshake(secret or SECRETS[hello.role], hello, is_dialler=True), Splitter(1000)
     writer.writelines(map(encode_frame, handshake.begin()))
     while not handshake.is_done:
         data = await reader.read(1000)
-        assert data, "closed during the handshake"
+        assert data, "the node closed the connection during the handshake"
         bodies = splitter.feed(data)
         for body in bodies:
             writer.writelines(map(encode_frame, handshake.receive(body)))
@@ -146,8 +146,10 @@ async def shake_hands(
 
 
 async def refusal(port: int, number: int, message: bytes = b"", **changes: Any) -> str:
-    """What a node tells somebody who wants to come in like this, in the handshake or right behind it; "" if nothing.
-    The `message` is sent as soon as the handshake is done."""
+    """Returns the reason with which a node refuses this peer, during the handshake or directly after it.
+
+    Sends `message` as soon as the handshake is done.
+    """
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         behind = await shake_hands(reader, writer, number, **changes)
@@ -161,7 +163,7 @@ async def refusal(port: int, number: int, message: bytes = b"", **changes: Any) 
 
 
 async def ask(node: Node, request: str) -> str:
-    """Request and answer by the blocking client, in a thread."""
+    """Sends a request with the blocking client in a thread, and returns the answer."""
 
     def ask() -> str:
         client = run(ClientConnection.open(Threads(), ("127.0.0.1", node.transport.port), SECRET, WAIT_S))
@@ -179,5 +181,5 @@ async def must_be_closed(reader: asyncio.StreamReader) -> None:
             pass
 
 
-async def is_whole(node: Node) -> None:
+async def must_still_serve(node: Node) -> None:
     assert await ask(node, "echo still here") == "echo still here"

@@ -1,4 +1,4 @@
-"""What a node counted in each second, and what changed; and how several nodes' are put together."""
+"""Tests a node's counts per second and its list of changes, and how those of several nodes are merged."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from nodes.reports.activity import (
 )
 
 
-def test_a_second_is_told_when_it_is_complete() -> None:
+def test_a_second_is_reported_once_it_is_complete() -> None:
     counts = Counts()
     counts.roll(10_000)
     for kind in (COMMITTED, COMMITTED, READ, ABORTED):
@@ -53,7 +53,7 @@ def test_seconds_of_several_nodes_are_added_up_to_the_last_that_all_completed() 
     assert merged_series([one, two]) == [[10, 1, 0, 0], [11, 7, 1, 1]]
 
 
-def test_a_node_that_has_no_second_yet_holds_nobody_up() -> None:
+def test_a_node_without_counts_does_not_delay_the_merged_series() -> None:
     assert merged_series([[[10, 1, 0, 0]], []]) == [[10, 1, 0, 0]]
     assert merged_series([[], []]) == []
     assert merged_series([]) == []
@@ -70,7 +70,7 @@ def test_changes_are_kept_with_their_time_and_bounded() -> None:
     assert listed[0] == {"at_ms": 5, "kind": LEADS, "node": 1, "group": "s5", "words": ""}
 
 
-def test_times_are_told_by_the_wall_clock_as_it_is_now() -> None:
+def test_times_are_converted_with_the_current_wall_clock() -> None:
     counts, changes = Counts(), Changes(2, 7, lambda: 9_500)
     for steady_ms in (10_000, 11_000, 12_000):
         counts.roll(steady_ms)
@@ -82,13 +82,13 @@ def change(at_ms: int, kind: str, node: int, group: str = "") -> dict[str, objec
     return {"at_ms": at_ms, "kind": kind, "node": node, "group": group, "words": ""}
 
 
-def test_what_several_nodes_saw_at_about_the_same_time_is_told_once() -> None:
+def test_a_change_that_several_nodes_saw_together_is_reported_once() -> None:
     seen = {1: [change(100, LOST, 2)], 3: [change(90, LOST, 2), change(300, LEADS, 3, "s1")]}
     told = merged_changes(seen)  # type: ignore[arg-type]
     assert [(one["at_ms"], one["kind"], one["seen_by"]) for one in told] == [(300, LEADS, [3]), (90, LOST, [3, 1])]
 
 
-def test_the_same_seen_again_later_or_by_the_same_node_is_another_change() -> None:
+def test_a_change_seen_later_or_twice_by_one_node_is_reported_again() -> None:
     twice = {1: [change(100, LOST, 2), change(200, LOST, 2)], 3: [change(60_000, LOST, 2)]}
     told = merged_changes(twice)  # type: ignore[arg-type]
     assert [one["at_ms"] for one in told] == [60_000, 200, 100]

@@ -1,4 +1,4 @@
-"""`as_of` in words, and which timestamp it means when the newest one is known."""
+"""Tests how `as_of` is parsed, and how it resolves to a timestamp."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NOON_MS = 1_795_780_800_000  # 2026-11-27T12:00:00Z
         ("1969-07-20T20:17:40Z", AsOf(ts=1)),
     ],
 )
-def test_what_is_meant(text: str, meant: AsOf | None) -> None:
+def test_every_form_of_as_of_is_parsed(text: str, meant: AsOf | None) -> None:
     assert parse(text) == meant
 
 
@@ -39,20 +39,20 @@ def test_what_is_meant(text: str, meant: AsOf | None) -> None:
         "-\u0665s", "\u0665", "2026-11-27T12:00:00Z" + " " * 60, "\0",
     ],
 )  # fmt: skip
-def test_what_is_none_of_the_forms_is_refused(text: str) -> None:
+def test_a_malformed_as_of_is_refused(text: str) -> None:
     with pytest.raises(BadRequest, match="as_of is") as refusal:
         parse(text)
     assert refusal.value.info.sqlstate == "22007"
 
 
-def test_how_long_ago_counts_from_the_newest_timestamp() -> None:
+def test_a_relative_time_counts_from_the_newest_timestamp() -> None:
     newest = at_ms(NOON_MS) + 7
     assert AsOf(ago_ms=5_000).at(newest) == at_ms(NOON_MS - 5_000) + 7
     assert AsOf().at(newest) == newest
     assert AsOf(ago_ms=2 * NOON_MS).at(newest) == 1
 
 
-def test_what_comes_within_a_second_is_waited_for() -> None:
+def test_a_timestamp_up_to_a_second_ahead_is_worth_waiting_for() -> None:
     newest = at_ms(NOON_MS)
     assert [AsOf(ts=newest + at_ms(ms)).comes_soon(newest) for ms in (-1, 0, 1, 1_000, 1_001)] == [
         False, False, True, True, False
@@ -60,7 +60,7 @@ def test_what_comes_within_a_second_is_waited_for() -> None:
     assert not AsOf(ago_ms=5).comes_soon(newest)
 
 
-def test_what_lies_after_the_newest_timestamp_is_no_past() -> None:
+def test_a_future_timestamp_is_refused() -> None:
     newest = at_ms(NOON_MS)
     assert AsOf(ts=newest).at(newest) == newest
     with pytest.raises(BadRequest, match="only the past") as refusal:
@@ -68,7 +68,7 @@ def test_what_lies_after_the_newest_timestamp_is_no_past() -> None:
     assert refusal.value.info.sqlstate == "22023"
 
 
-def test_a_past_below_the_session_token_is_refused() -> None:
+def test_a_timestamp_below_the_session_token_is_refused() -> None:
     newest = at_ms(10_000)
     assert AsOf(ts=7, session_token=7).at(newest) == 7
     assert AsOf(ago_ms=1_000, session_token=at_ms(9_000)).at(newest) == at_ms(9_000)

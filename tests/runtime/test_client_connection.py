@@ -1,4 +1,4 @@
-"""A client's connection against the transport, on threads and on the loop."""
+"""Tests the blocking and the async client connection against the real transport."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.runtime.scene import (
 
 
 class Form:
-    """One of the client's two forms, both awaited: what blocks does so in a thread."""
+    """Makes either form of the client awaitable. The blocking form runs in a thread."""
 
     def __init__(self, name: str) -> None:
         self.surroundings = Threads() if name == "blocking" else Loop()
@@ -50,7 +50,7 @@ def form(request: pytest.FixtureRequest) -> Callable[[], Form]:
 
 
 async def until_not_idle(client: Connection) -> None:
-    """What the other side did has then arrived here."""
+    """Waits until the other side's action has reached the client."""
     async with asyncio.timeout(WAIT_S):
         while client.is_idle():
             await asyncio.sleep(0)
@@ -60,7 +60,7 @@ def transport_of(node: Node) -> Any:
     return node.asked[0][0]._transport
 
 
-def test_a_connection_names_what_is_wrong(play: Scene, form: Callable[[], Form]) -> None:
+def test_connection_errors_say_what_went_wrong(play: Scene, form: Callable[[], Form]) -> None:
     async def scene() -> None:
         by = form()
         async with running(1) as (n1,):
@@ -83,7 +83,7 @@ def test_a_connection_names_what_is_wrong(play: Scene, form: Callable[[], Form])
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_a_reset_and_a_half_message_are_no_clean_end(play: Scene, form: Callable[[], Form], is_reset: bool) -> None:
+def test_a_reset_or_a_partial_message_is_not_a_clean_end(play: Scene, form: Callable[[], Form], is_reset: bool) -> None:
     async def scene() -> None:
         by = form()
         async with running(1) as (n1,):
@@ -120,7 +120,7 @@ def test_a_connection_that_the_node_closed_is_not_idle(play: Scene, form: Callab
     play(scene)
 
 
-def test_a_client_does_not_wait_for_ever_for_something_that_is_no_node(play: Scene, form: Callable[[], Form]) -> None:
+def test_a_client_gives_up_on_a_server_that_is_not_a_node(play: Scene, form: Callable[[], Form]) -> None:
     async def scene() -> None:
         by = form()
 

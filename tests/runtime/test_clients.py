@@ -1,5 +1,7 @@
-"""What a node does for a client that has gone: it begins nothing under a name that nobody was told. Where it sends
-those that it answers, and what it refuses."""
+"""Tests how a node serves clients: which gateway it advises and what it refuses.
+
+A named attempt never begins if its client is no longer there to receive the id.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ class Line:
 
 
 class NamingGateway:
-    """Names an attempt at once, and keeps whether it then began."""
+    """Names an attempt at once, and records whether it then began."""
 
     def __init__(self) -> None:
         self.begun: list[str] = []
@@ -68,7 +70,7 @@ def test_an_attempt_is_named_before_it_begins() -> None:
     assert line.sent == [answers.encode(Named(7, "t1"))]
 
 
-def test_no_attempt_begins_whose_client_has_gone() -> None:
+def test_no_attempt_begins_after_its_client_has_disconnected() -> None:
     line = Line(is_open=False)
     with pytest.raises(Unavailable, match="nothing was begun"):
         call_over(line)
@@ -76,7 +78,7 @@ def test_no_attempt_begins_whose_client_has_gone() -> None:
 
 
 class AnsweringGateway:
-    """On n1; commits at once. `leader`: of the home, as far as it knows."""
+    """A gateway on n1 that commits at once. It believes that `leader` leads the home group."""
 
     def __init__(self, leader: int) -> None:
         self.surroundings = SimpleNamespace(node=1, leader_of={HOME: leader}.get)
@@ -89,7 +91,7 @@ class AnsweringGateway:
     ("leader", "is_busy", "advised"),
     [(1, False, 1), (1, True, 0), (2, False, 2), (2, True, 2), (0, False, 0)],
 )
-def test_clients_are_sent_where_the_home_is_led_unless_that_has_enough_to_do(
+def test_a_node_advises_the_leader_of_the_home_unless_it_is_that_leader_and_busy(
     leader: int, is_busy: bool, advised: int
 ) -> None:
     line, gateway, survey, load = Line(is_open=True), AnsweringGateway(leader), None, Load()
@@ -100,7 +102,7 @@ def test_clients_are_sent_where_the_home_is_led_unless_that_has_enough_to_do(
 
 
 def failure(line: Line) -> ErrorInfo:
-    """The only thing that the client was told."""
+    """Returns the error, which must be the only message that the client got."""
     (told,) = map(answers.decode, line.sent)
     assert isinstance(told, Failed)
     assert told.number == 7
@@ -108,7 +110,7 @@ def failure(line: Line) -> ErrorInfo:
 
 
 @pytest.mark.parametrize("params", [[1, [2]], [{"a": 1}], {"a": [1]}])
-def test_a_parameter_that_is_no_value_is_refused_before_anybody_encodes_it(params: Any) -> None:
+def test_a_nested_parameter_is_refused_before_it_is_encoded(params: Any) -> None:
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
     for message in (Call(7, Request(statements, key="a key")), Within(7, "t1", 0, statements=statements)):
         line, gateway, survey = Line(is_open=True), SimpleNamespace(), None
@@ -118,7 +120,7 @@ def test_a_parameter_that_is_no_value_is_refused_before_anybody_encodes_it(param
         assert (error.code, error.sqlstate, error.statement) == ("bad_request", "22P02", 1)
 
 
-def test_a_fault_that_a_question_meets_is_told_to_who_asked() -> None:
+def test_an_exception_in_a_status_request_is_reported_to_the_client() -> None:
     def status(wide: bool, then: Any) -> None:
         raise KeyError("n4")
 
@@ -128,8 +130,8 @@ def test_a_fault_that_a_question_meets_is_told_to_who_asked() -> None:
     assert failure(line).code == "internal"
 
 
-def test_a_fault_of_an_attempt_is_not_hidden() -> None:
-    """It may have begun: the node must end, and not go on with half of it."""
+def test_an_exception_in_an_attempt_is_not_swallowed() -> None:
+    """The attempt may have begun, so the node must exit rather than continue with it half done."""
 
     def submit(*args: Any) -> None:
         raise AssertionError("an attempt begins once")
@@ -140,7 +142,7 @@ def test_a_fault_of_an_attempt_is_not_hidden() -> None:
         clients.receive(Line(is_open=True), Call(7, Request([])))  # type: ignore[arg-type]
 
 
-def test_a_user_whose_number_no_id_has_room_for_is_told_so() -> None:
+def test_a_user_number_that_does_not_fit_into_an_id_is_refused() -> None:
     line = Line(is_open=True)
     clients = Clients(lambda: SECRETS, lambda: None, None, Load())  # type: ignore[arg-type]
     clients.receive(line, Call(7, Request([]), user=ids.MAX_USER + 1))  # type: ignore[arg-type]

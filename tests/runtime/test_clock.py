@@ -1,4 +1,4 @@
-"""The clock that the oracle follows, while the wall clock is set."""
+"""Tests how the oracle's clock behaves when the wall clock jumps."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def machine() -> Machine:
     return Machine()
 
 
-def test_it_shows_the_wall_clock_and_follows_it_ahead(machine: Machine) -> None:
+def test_the_clock_follows_the_wall_clock_forward(machine: Machine) -> None:
     set_by: list[int] = []
     clock = Clock(cast(Any, machine), set_by.append)
     machine.steady += 50
@@ -38,7 +38,7 @@ def test_it_shows_the_wall_clock_and_follows_it_ahead(machine: Machine) -> None:
     assert (clock.read_ms(), set_by) == (machine.clock_ms(), [HOUR_MS])
 
 
-def test_when_the_wall_clock_is_put_back_it_goes_on_at_half_speed_until_they_meet(machine: Machine) -> None:
+def test_the_clock_runs_at_half_speed_after_the_wall_clock_is_set_back(machine: Machine) -> None:
     set_by: list[int] = []
     clock = Clock(cast(Any, machine), set_by.append)
     before = clock.read_ms()

@@ -1,4 +1,4 @@
-"""Which segments of a journal go, after a restart too."""
+"""Tests which journal segments are released, including after a restart."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BUSY, IDLE = 1, 2
 
 
 class Driver:
-    """What a Compaction asks of its driver: two groups, and a journal that is in its sixth segment."""
+    """A fake driver with two groups and a journal in its sixth segment."""
 
     def __init__(self, first: dict[int, int], last: dict[int, int], bytes_each: int = 100) -> None:
         self.now = 0
@@ -65,8 +65,8 @@ def look(driver: Driver, boundaries: list[Boundary]) -> Compaction:
     return compaction
 
 
-def test_what_the_last_life_knew_of_segments_counts() -> None:
-    """The busy log has let go of what lies in the first four, not of all that it had at the restart."""
+def test_boundaries_from_before_the_restart_are_used() -> None:
+    """The busy log has compacted its entries in the oldest segments, but not all that it had at the restart."""
     driver = Driver({BUSY: 4_000, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
     known = [Boundary(segment, {BUSY: 1_000 * (segment - 1), IDLE: 9}) for segment in (2, 3, 4, 5)]
     look(driver, known)
@@ -77,13 +77,13 @@ def test_what_the_last_life_knew_of_segments_counts() -> None:
     assert noted.known[-1].slots == {BUSY: 5_000, IDLE: 9}
 
 
-def test_without_that_nothing_goes_yet() -> None:
+def test_nothing_is_released_without_known_boundaries() -> None:
     driver = Driver({BUSY: 4_000, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
     look(driver, [])
     assert driver.released == []
 
 
-def test_a_few_small_entries_hold_nothing_up_and_are_written_anew() -> None:
+def test_a_few_small_entries_are_rewritten_to_free_a_segment() -> None:
     driver = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: 40})
     compaction = Compaction(driver, [], [Boundary(2, {BUSY: 1_000, IDLE: 40})])  # type: ignore[arg-type]
     driver.now += LOOK_TICKS
@@ -94,7 +94,7 @@ def test_a_few_small_entries_hold_nothing_up_and_are_written_anew() -> None:
     assert driver.released == [2]
 
 
-def test_many_entries_or_large_ones_are_waited_for() -> None:
+def test_many_or_large_entries_keep_their_segment() -> None:
     many = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: LIGHT_ENTRIES + 1})
     large = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: 40}, bytes_each=100_000)
     for driver in (many, large):
@@ -102,8 +102,8 @@ def test_many_entries_or_large_ones_are_waited_for() -> None:
         assert driver.released == []
 
 
-def test_a_segment_holds_what_was_cut_of_a_log_before_it_was_looked_at() -> None:
-    """A suffix of entries reached into the sixth segment and was cut to 5,000 before the look; the log goes on."""
+def test_a_boundary_covers_entries_that_were_truncated_before_it_was_recorded() -> None:
+    """A suffix reached into the sixth segment and was truncated to 5,000 before the check. The log then grew again."""
     driver = Driver({BUSY: 5_001, IDLE: 10}, {BUSY: 5_200, IDLE: 9})
     driver.groups[BUSY].log.highest_slot = 5_400
     compaction = look(driver, [])
@@ -116,9 +116,9 @@ def test_a_segment_holds_what_was_cut_of_a_log_before_it_was_looked_at() -> None
     assert compaction.records()
 
 
-def test_a_log_that_is_kept_for_a_copy_of_its_store_is_not_written_anew_meanwhile() -> None:
+def test_a_log_is_not_rewritten_during_a_store_transfer() -> None:
     driver = Driver({BUSY: 1, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
-    driver.groups[BUSY].stopped = "it cannot apply, so it cannot let go"
+    driver.groups[BUSY].stopped = "it cannot apply, so it cannot compact"
     driver.groups[BUSY].transfer.oldest_slot = lambda: 1
     known = [Boundary(segment, {BUSY: segment, IDLE: 9}) for segment in range(2, 20)]
     compaction = Compaction(driver, [], known)  # type: ignore[arg-type]
@@ -135,8 +135,8 @@ def test_a_log_that_is_kept_for_a_copy_of_its_store_is_not_written_anew_meanwhil
     assert driver.released
 
 
-def test_under_load_a_log_lets_go_of_what_the_oldest_segment_needs() -> None:
-    """The store is always some entries behind what is applied, and the journal is long: what it holds durably goes."""
+def test_under_load_a_log_compacts_to_free_the_oldest_segment() -> None:
+    """The journal is long and the store always lags a little, so the log compacts up to the store's durable slot."""
     driver = Driver({BUSY: 1_000, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
     cut: list[int] = []
     driver.groups[BUSY].compact = cut.append
@@ -150,8 +150,8 @@ def entries(first: int, last: int) -> list[Entry]:
     return [Entry(slot, 1, b"x") for slot in range(first, last + 1)]
 
 
-def test_of_a_log_that_was_written_anew_nothing_older_counts() -> None:
-    """Its older records lie behind a segment that is gone, and do not join what is written anew."""
+def test_records_from_before_a_rewrite_are_ignored() -> None:
+    """The older records follow a deleted segment, so they do not connect to the rewritten log."""
     raft = [HardState(1, 1), Compacted(5, 1), LogSuffix(entries(6, 12))]
     paxos = [PromiseRecord(1), Trimmed(5, 1), LearntRecord(entries(6, 12)), ChosenRecord(12)]
     journal = [(BUSY, LogSuffix(entries(11, 12))), (IDLE, AcceptRecord(1, entries(11, 12))), (IDLE, ChosenRecord(11))]

@@ -1,4 +1,4 @@
-"""Whom the leader of a shard tells that its rows differ: only who is alone against a majority."""
+"""A shard's leader notifies a replica that its rows differ only if a majority agrees against it."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ class Group:
         ([A, B, A], [2], True),
         ([B, A, A], [1], True),  # the leader itself
         ([A, B, C], [], False),
-        ([A, B], [], False),  # the third does not answer: who is right?
+        ([A, B], [], False),  # the third does not answer, so there is no majority
         ([A, A], [], True),
         ([A], [], False),
     ],
 )
-def test_who_differs_from_a_majority_is_told_and_nobody_else(
+def test_only_a_replica_that_differs_from_a_majority_is_notified(
     digests: list[Digest], told: list[int], is_compared: bool
 ) -> None:
     group = Group(3)
@@ -55,7 +55,7 @@ def test_who_differs_from_a_majority_is_told_and_nobody_else(
     assert (comparison.compared_at is not None) == is_compared
 
 
-def test_an_answer_that_comes_after_the_judgement_counts_for_nothing() -> None:
+def test_an_answer_after_the_verdict_is_ignored() -> None:
     group = Group(3)
     comparison = Comparison(group)  # type: ignore[arg-type]
     comparison._number = NUMBER

@@ -1,4 +1,4 @@
-"""A node's configuration, from a file or the environment: the same settings, the same refusals."""
+"""A file and the environment give a node the same settings and the same errors."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def environment(file: Path) -> dict[str, str]:
     return {**VALUES, "TXSTORE_SECRETS": str(file.parent), "PATH": "/bin"}
 
 
-def test_a_file_and_the_environment_say_the_same(file: Path, environment: dict[str, str]) -> None:
+def test_a_file_and_the_environment_give_the_same_config(file: Path, environment: dict[str, str]) -> None:
     config = load(file)
     assert from_environment(environment) == config
     assert config == Config(
@@ -64,7 +64,7 @@ def test_two_roles_with_the_same_secret_are_refused(file: Path) -> None:
         load(file)
 
 
-def test_a_short_secret_is_refused_and_not_repeated(file: Path) -> None:
+def test_a_short_secret_is_refused_without_being_printed(file: Path) -> None:
     file.with_name(FILES[OPERATOR]).write_text("fifteen bytes..\nand one that is long enough")
     with pytest.raises(ConfigError, match=r"operator-secret: a secret must have at least 16 bytes$"):
         load(file)
@@ -96,9 +96,7 @@ def test_a_variable_that_is_missing_is_named(environment: dict[str, str], variab
         ("TXSTORE_SECRETS", "nowhere", "the credentials cannot be used: .*nowhere/node-secret"),
     ],
 )
-def test_a_variable_that_does_not_fit_is_refused(
-    environment: dict[str, str], variable: str, value: str, words: str
-) -> None:
+def test_an_invalid_variable_is_refused(environment: dict[str, str], variable: str, value: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         from_environment({**environment, variable: value})
 
@@ -115,13 +113,13 @@ def test_a_variable_that_does_not_fit_is_refused(
         ("[nodes]", "[nodes", "config.toml"),
     ],
 )
-def test_a_file_that_does_not_fit_is_refused(file: Path, line: str, instead: str, words: str) -> None:
+def test_an_invalid_file_is_refused(file: Path, line: str, instead: str, words: str) -> None:
     file.write_text(file.read_text().replace(line, instead))
     with pytest.raises(ConfigError, match=words):
         load(file)
 
 
-def test_who_joins_may_be_told_of_members_that_joined_before_it(file: Path) -> None:
+def test_the_config_may_list_members_that_joined_earlier(file: Path) -> None:
     assert load(file).joined == {}
     plain = file.read_text()
     file.write_text(plain + '[joined]\n5 = "n5:7101"\n')

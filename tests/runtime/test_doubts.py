@@ -1,4 +1,4 @@
-"""What is in doubt: what a shard's leader tells of it, and what gateways and homes add."""
+"""Tests what shard leaders, gateways and homes report about in-doubt transactions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def driver(*groups: Any, shards: list[str] | None = None, slots: Any = None) -> 
     return SimpleNamespace(node=2, groups=by_code, trace=trace, world=world, catalog=catalog)
 
 
-def test_a_leader_tells_locks_by_table_and_mode_and_who_waits_for_them() -> None:
+def test_a_leader_reports_locks_by_table_and_mode_with_their_waiters() -> None:
     locks = LockTable()
     keys = [(7, b"a"), (7, b"b")]
     assert locks.request(HELD, HELD, [((7, b""), IX), *((key, X) for key in keys)])
@@ -58,13 +58,13 @@ def test_a_leader_tells_locks_by_table_and_mode_and_who_waits_for_them() -> None
     assert told.doubts == [Doubt("s1", 2, 4 * TICK_MS, held, waiting, 2)]
 
 
-def test_who_does_not_lead_tells_nothing() -> None:
+def test_a_follower_reports_nothing() -> None:
     follower = shard({HELD: 4}, LockTable())
     follower.machine.leading = None
     assert doubts.of_node(driver(follower, home())) == []
 
 
-def test_a_replica_of_the_home_tells_the_decision_and_a_gateway_the_shards() -> None:
+def test_the_home_reports_the_decision_and_the_gateway_the_shards() -> None:
     decided = DecideTxn(HELD, True, 77, ["s1", "s2"], "")
     at_home, lost = doubts.facts_of(driver(home(decided), slots={HELD: ("3.n2", 41)}), [HELD, WAITS])
     assert at_home.decision == Decision("c1", True, 77, "", "3.n2", 41, [2], [1, 2, 3], ["s1", "s2"])
@@ -76,7 +76,7 @@ def decision(node: int, slot: int = 0) -> Decision:
     return Decision("c1", True, 77, "", "3.n2" if slot else "", slot, [node], [1, 2, 3], ["s1", "s2"])
 
 
-def test_what_several_nodes_know_is_one_transaction() -> None:
+def test_the_reports_of_several_nodes_are_merged_by_transaction() -> None:
     found = doubts.of_node(driver(shard({HELD: 4, WAITS: 1}, LockTable())))
     complete = {
         3: NodeDoubtsAre(0, [DoubtFacts(HELD, [], decision(3)), DoubtFacts(WAITS, ["s4", "s1"], None)]),

@@ -1,4 +1,4 @@
-"""What a gateway tells of fates beside their homes, and at once when who could tell more is not connected."""
+"""Tests what a gateway adds to the home's answer about a fate, and that it never waits for a disconnected node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TEXT = ids.to_text(TXN)
 
 
 class Around:
-    """Node n1, as far as questions and relays need it; `sent` is what left to other gateways."""
+    """A fake n1 for inquiries and relays. `sent` holds its messages to other gateways."""
 
     node, boot, now, shards, coordinators, cluster_id = 1, 1, 0, 6, 3, CLUSTER
 
@@ -45,7 +45,7 @@ class Around:
 
 
 class Asked:
-    """One question for the fate of TXN; `told` is what came of it."""
+    """One inquiry about the fate of TXN. `told` collects the answers."""
 
     def __init__(self, fence: bool = False, timeout_ms: int = 10_000) -> None:
         self.around = Around()
@@ -55,7 +55,7 @@ class Asked:
         self.inquiries.ask_fate(TEXT, fence, timeout_ms, self.told.append)
 
     def home_says(self, state: str, commit_ts: int = 0) -> None:
-        assert self.around.asked, "its home is not asked"
+        assert self.around.asked, "the home was not asked"
         number = self.around.asked[-1].number
         self.inquiries.receive(3, FateKnown(number, TXN, state, commit_ts, "", known_since=7))
 
@@ -66,7 +66,7 @@ class Asked:
 
     @property
     def states(self) -> list[str]:
-        """Of the fates that were told."""
+        """Returns the states of the reported fates."""
         return [told.state for told in self.told if isinstance(told, Fate)]
 
     def wait(self, ticks: int) -> None:
@@ -79,7 +79,7 @@ class Asked:
     ("state", "outcome"),
     [(ACTIVE, UNKNOWN), (ABORTED, DID_NOT_HAPPEN), (UNDECIDED, UNKNOWN), (COMMITTED, HAPPENED)],
 )
-def test_where_the_home_has_no_decision_the_gateway_of_the_id_tells_more(state: str, outcome: str) -> None:
+def test_the_minting_gateway_is_asked_if_the_home_has_no_decision(state: str, outcome: str) -> None:
     asked = Asked()
     asked.home_says(UNDECIDED)
     assert asked.told == []
@@ -88,7 +88,7 @@ def test_where_the_home_has_no_decision_the_gateway_of_the_id_tells_more(state: 
 
 
 @pytest.mark.parametrize("state", [COMMITTED, ABORTED, ACTIVE, "expired"])
-def test_what_the_home_knows_is_told_without_the_gateway(state: str) -> None:
+def test_a_fate_that_the_home_knows_needs_no_gateway(state: str) -> None:
     asked = Asked()
     asked.home_says(state, 5)
     assert asked.states == [state]
@@ -96,7 +96,7 @@ def test_what_the_home_knows_is_told_without_the_gateway(state: str) -> None:
 
 
 @pytest.mark.parametrize(("is_connected", "ticks"), [(False, 1), (True, GATEWAY_TICKS)])
-def test_a_gateway_that_is_not_reached_is_not_waited_for(is_connected: bool, ticks: int) -> None:
+def test_an_inquiry_gives_up_on_an_unreachable_gateway(is_connected: bool, ticks: int) -> None:
     asked = Asked()
     asked.home_says(UNDECIDED)
     if not is_connected:
@@ -112,7 +112,7 @@ def test_a_gateway_that_is_not_reached_is_not_waited_for(is_connected: bool, tic
 
 
 @pytest.mark.parametrize("state", [ACTIVE, ABORTED, UNDECIDED])
-def test_a_fence_is_told_to_the_gateway_of_the_id_and_then_put_through_the_home(state: str) -> None:
+def test_a_fence_goes_to_the_minting_gateway_and_then_to_the_home(state: str) -> None:
     asked = Asked(fence=True)
     assert asked.around.asked == []
     asked.gateway_says(state, "", fenced=True)
@@ -126,8 +126,8 @@ def test_a_fence_is_told_to_the_gateway_of_the_id_and_then_put_through_the_home(
 
 
 @pytest.mark.parametrize(("at_home", "told"), [(UNDECIDED, COMMITTED), (ABORTED, ABORTED)])
-def test_what_only_read_and_is_committed_is_not_aborted_by_a_fence(at_home: str, told: str) -> None:
-    """Unless it was fenced before, when its gateway could not be asked."""
+def test_a_fence_does_not_abort_a_committed_read_only_transaction(at_home: str, told: str) -> None:
+    """The exception is a transaction that was fenced earlier, while its gateway was unreachable."""
     asked = Asked(fence=True)
     asked.gateway_says(COMMITTED, "it only read", fenced=True)
     (question,) = asked.around.asked
@@ -137,7 +137,7 @@ def test_what_only_read_and_is_committed_is_not_aborted_by_a_fence(at_home: str,
 
 
 @pytest.mark.parametrize(("is_connected", "ticks"), [(False, 1), (True, GATEWAY_TICKS)])
-def test_a_fence_does_without_a_gateway_that_does_not_answer(is_connected: bool, ticks: int) -> None:
+def test_a_fence_proceeds_if_the_gateway_does_not_answer(is_connected: bool, ticks: int) -> None:
     asked = Asked(fence=True)
     if not is_connected:
         asked.around.connected.remove(2)
@@ -156,7 +156,7 @@ def test_a_fence_that_has_little_time_spends_it_on_the_home() -> None:
     assert len(asked.around.asked) == 1
 
 
-# -- what is asked in a transaction of another node
+# -- requests in a transaction that another node holds
 
 
 def relays(around: Around) -> Relays:
@@ -167,7 +167,7 @@ def relays(around: Around) -> Relays:
 
 
 @pytest.mark.parametrize("verb", [RUN, COMMIT])
-def test_what_cannot_reach_the_node_that_holds_it_is_refused_at_once_and_was_not_done(verb: int) -> None:
+def test_a_request_for_a_disconnected_holder_is_refused_at_once(verb: int) -> None:
     around, told = Around(), []
     around.connected.remove(2)
     relays(around).ask(2, Within(0, TEXT, verb, timeout_ms=60_000), told.append)
@@ -179,7 +179,7 @@ def test_what_cannot_reach_the_node_that_holds_it_is_refused_at_once_and_was_not
 
 
 @pytest.mark.parametrize(("verb", "kind"), [(RUN, Unavailable), (COMMIT, OutcomeUnknown)])
-def test_what_was_sent_to_a_node_that_is_lost_is_not_waited_for(verb: int, kind: type[StoreError]) -> None:
+def test_a_relayed_request_fails_soon_after_the_holder_disconnects(verb: int, kind: type[StoreError]) -> None:
     around, told = Around(), []
     passing = relays(around)
     passing.ask(2, Within(0, TEXT, verb, timeout_ms=60_000), told.append)
@@ -194,7 +194,7 @@ def test_what_was_sent_to_a_node_that_is_lost_is_not_waited_for(verb: int, kind:
     assert "not connected to n1 any more" in str(error)
 
 
-def test_a_connection_that_is_back_in_time_costs_nothing() -> None:
+def test_a_relayed_request_survives_a_quick_reconnect() -> None:
     around, told = Around(), []
     passing = relays(around)
     passing.ask(2, Within(0, TEXT, RUN, timeout_ms=60_000), told.append)

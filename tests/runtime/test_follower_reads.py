@@ -1,4 +1,4 @@
-"""Which closed timestamp a gateway takes for a read that may be old, whom it asks, and when nobody is asked."""
+"""Tests which closed timestamp a gateway picks for a stale read, and which replicas it asks."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ BOTH = ("s1", "s2")
 
 
 class Around:
-    """What a gateway needs of its node, by hand."""
+    """A fake node for a gateway."""
 
     node, now = 1, 0
 
@@ -87,7 +87,7 @@ def pass_ticks(around: Around, known: ClosedTimestamps, count: int) -> None:
 
 
 def close(around: Around, known: ClosedTimestamps, ts: int, slot: int, shards: tuple[str, ...] = BOTH) -> None:
-    """The value `ts` is drawn, and all of those have closed it as of `slot`."""
+    """Draws the timestamp `ts`, and lets `shards` close it at `slot`."""
     while not around.askers:
         pass_ticks(around, known, 1)
     around.askers.pop()(ts)
@@ -102,7 +102,7 @@ def ts_of(found: dict[str, Closed] | None) -> int:
     return next(iter(found.values())).ts
 
 
-def test_nobody_is_asked_before_somebody_wants_it_and_for_long_after(around: Around, known: ClosedTimestamps) -> None:
+def test_closed_timestamps_are_requested_only_while_reads_need_them(around: Around, known: ClosedTimestamps) -> None:
     pass_ticks(around, known, 100)
     assert around.askers == []
     assert known.find(BOTH, SECOND) is None
@@ -129,7 +129,9 @@ def test_all_shards_are_read_at_the_largest_timestamp_that_all_have_closed(
     assert ts_of(known.find(BOTH, SECOND)) == 150
 
 
-def test_what_no_replica_here_has_applied_is_not_read(around: Around, known: ClosedTimestamps) -> None:
+def test_a_timestamp_is_used_only_after_the_local_replicas_applied_its_slot(
+    around: Around, known: ClosedTimestamps
+) -> None:
     known.find(BOTH, SECOND)
     close(around, known, 100, slot=5)
     close(around, known, 200, slot=11)
@@ -140,10 +142,10 @@ def test_what_no_replica_here_has_applied_is_not_read(around: Around, known: Clo
     assert ts_of(known.find(BOTH, SECOND)) == 200
 
 
-def test_how_old_it_is_is_counted_from_before_the_draw(around: Around, known: ClosedTimestamps) -> None:
+def test_staleness_counts_from_before_the_timestamp_was_requested(around: Around, known: ClosedTimestamps) -> None:
     known.find(BOTH, SECOND)
     pass_ticks(around, known, 1)
-    pass_ticks(around, known, 10)  # the oracle takes its time
+    pass_ticks(around, known, 10)  # the oracle is slow
     close(around, known, 100, slot=5)
     pass_ticks(around, known, 10)
     assert ts_of(known.find(BOTH, SECOND)) == 100
@@ -152,19 +154,17 @@ def test_how_old_it_is_is_counted_from_before_the_draw(around: Around, known: Cl
     assert ts_of(known.find(BOTH, Wanted(1_001, 0))) == 100
 
 
-def test_a_process_that_was_stopped_does_not_take_what_it_knows_for_young(
-    around: Around, known: ClosedTimestamps
-) -> None:
+def test_a_pause_of_the_process_counts_as_staleness(around: Around, known: ClosedTimestamps) -> None:
     known.find(BOTH, SECOND)
     close(around, known, 100, slot=5)
     around.stood_still_ms = 60_000
     assert known.find(BOTH, SECOND) is None
 
 
-def test_what_lies_below_the_value_that_was_drawn_is_as_old_as_the_draw_before(
+def test_a_timestamp_below_the_last_draw_is_as_stale_as_the_previous_draw(
     around: Around, known: ClosedTimestamps
 ) -> None:
-    """Something is in flight there."""
+    """The shard closes a lower timestamp because a transaction is in flight there."""
     known.find(("s1",), SECOND)
     close(around, known, 100, slot=5, shards=("s1",))
     around.askers.clear()
@@ -184,12 +184,10 @@ def test_nothing_below_the_token_is_read(around: Around, known: ClosedTimestamps
     assert known.find(BOTH, Wanted(1_000, 101)) is None
 
 
-# -- of the past
+# -- reads of the past
 
 
-def test_a_past_is_read_where_all_shards_have_closed_it_or_what_comes_after(
-    around: Around, known: ClosedTimestamps
-) -> None:
+def test_a_past_timestamp_is_readable_once_all_shards_have_closed_it(around: Around, known: ClosedTimestamps) -> None:
     assert known.find_past(BOTH, 100) is None
     close(around, known, 100, slot=5)
     close(around, known, 200, slot=6, shards=("s1",))
@@ -203,9 +201,7 @@ def test_a_past_is_read_where_all_shards_have_closed_it_or_what_comes_after(
     assert known.find_past(("s1",), 101) is None
 
 
-def test_a_past_however_old_is_read_at_what_is_known_and_the_leaders_are_asked_on(
-    around: Around, known: ClosedTimestamps
-) -> None:
+def test_past_reads_accept_any_staleness_and_keep_the_updates_running(around: Around, known: ClosedTimestamps) -> None:
     known.find_past(BOTH, 1)
     close(around, known, 100, slot=5)
     around.stood_still_ms = 3_600_000
@@ -220,7 +216,7 @@ NOTHING = Raw(msgpack.encode([]))
 
 
 class Asked:
-    """Reads of a gateway, and what became of each."""
+    """A gateway's reads. `told` collects their results."""
 
     def __init__(self, around: Around) -> None:
         self.told: list[Any] = []
@@ -243,7 +239,7 @@ def slots(sent: list[Any]) -> list[tuple[int, int]]:
     return [(message.ts, message.slot) for *_, message in sent]
 
 
-def test_what_is_closed_is_read_here_and_no_leader_is_asked(around: Around) -> None:
+def test_a_closed_timestamp_is_read_locally_without_a_leader(around: Around) -> None:
     asked = Asked(around)
     asked.ask(AsOf(ts=90))
     around.now += 1
@@ -254,7 +250,7 @@ def test_what_is_closed_is_read_here_and_no_leader_is_asked(around: Around) -> N
     assert asked.reads.running == {}
 
 
-def test_how_long_ago_is_counted_from_a_value_that_is_drawn(around: Around) -> None:
+def test_a_relative_time_counts_from_a_fresh_timestamp(around: Around) -> None:
     asked = Asked(around)
     asked.ask(AsOf(ago_ms=1))
     around.askers.pop()(95 + at_ms(1))
@@ -262,7 +258,7 @@ def test_how_long_ago_is_counted_from_a_value_that_is_drawn(around: Around) -> N
 
 
 @pytest.mark.parametrize("as_of", [AsOf(ts=101), None])
-def test_what_is_not_closed_and_what_is_now_is_read_at_the_leaders(around: Around, as_of: AsOf | None) -> None:
+def test_unclosed_and_current_timestamps_are_read_at_the_leaders(around: Around, as_of: AsOf | None) -> None:
     asked = Asked(around)
     asked.ask(as_of)
     if as_of is None:
@@ -274,7 +270,7 @@ def test_what_is_not_closed_and_what_is_now_is_read_at_the_leaders(around: Aroun
     ]
 
 
-def test_what_a_replica_refuses_the_leaders_read_at_the_same_timestamp(around: Around) -> None:
+def test_the_leaders_read_the_same_timestamp_if_a_replica_refuses(around: Around) -> None:
     asked = Asked(around)
     asked.ask(AsOf(ts=90))
     near = around.sent[0][2].number
@@ -289,7 +285,7 @@ def test_what_a_replica_refuses_the_leaders_read_at_the_same_timestamp(around: A
     assert asked.told == [(90, {"s1": NOTHING, "s2": NOTHING}, None, -1)]
 
 
-def test_a_past_below_the_token_is_refused_and_nothing_of_it_is_left(around: Around) -> None:
+def test_a_timestamp_below_the_token_is_refused_and_leaves_no_state(around: Around) -> None:
     asked = Asked(around)
     asked.ask(AsOf(ts=90, session_token=91))
     ((ts, _, error, _),) = asked.told
@@ -307,7 +303,7 @@ def read(around: Around) -> tuple[FollowerRead, list[Any]]:
     return FollowerRead(around, 9, parts, closed, 1_000, ends.append), ends  # type: ignore[arg-type]
 
 
-def test_the_replicas_here_are_asked_and_where_there_is_none_another_node(around: Around) -> None:
+def test_a_shard_without_a_local_replica_is_read_on_another_node(around: Around) -> None:
     del around.applied["s2"]
     read(around)
     (here, one, message), (elsewhere, other, _) = around.sent
@@ -319,7 +315,7 @@ def test_the_replicas_here_are_asked_and_where_there_is_none_another_node(around
     assert around.sent[-1][0] == elsewhere ^ 1
 
 
-def test_it_ends_with_the_rows_of_all_shards(around: Around) -> None:
+def test_a_read_ends_with_the_rows_of_all_shards(around: Around) -> None:
     run, ends = read(around)
     rows = Raw(msgpack.encode([ShardRows([[1]], 1)]))
     run.on_rows(SnapshotRows(9, "s1", rows))
@@ -330,7 +326,7 @@ def test_it_ends_with_the_rows_of_all_shards(around: Around) -> None:
     assert ends == [{"s1": rows, "s2": rows}]
 
 
-def test_whatever_is_refused_or_not_answered_is_left_to_the_leaders(around: Around) -> None:
+def test_a_refused_or_unanswered_read_falls_back_to_the_leaders(around: Around) -> None:
     run, ends = read(around)
     run.on_refused(SnapshotRefused(9, "s1", BEHIND))
     assert ends == [None]
@@ -344,7 +340,7 @@ def test_whatever_is_refused_or_not_answered_is_left_to_the_leaders(around: Arou
     assert ends == [None]
 
 
-def test_replicas_here_may_take_half_of_the_time(around: Around) -> None:
+def test_local_replicas_get_half_of_the_timeout(around: Around) -> None:
     run, ends = read(around)
     around.now += 499
     run.tick()

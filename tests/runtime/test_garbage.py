@@ -1,4 +1,4 @@
-"""What requests leave in few objects is freed as soon as it takes much memory."""
+"""Garbage is collected when it takes much memory, even if it consists of few objects."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from nodes.runtime.garbage import GROWN_BYTES, Garbage, resident_bytes
 
 @pytest.fixture
 def seldom() -> Iterator[None]:
-    """Python itself collects nothing meanwhile, as few objects are made."""
+    """Raises the threshold so that Python starts no collection during the test."""
     before = gc.get_threshold()
     gc.collect()
     gc.set_threshold(1_000_000)
@@ -21,7 +21,7 @@ def seldom() -> Iterator[None]:
 
 
 class Held:
-    """Refers to itself, as functions that wait for an answer do."""
+    """Forms a reference cycle, as callbacks that wait for an answer do."""
 
     def __init__(self) -> None:
         self.data = bytes(b"x" * (1 << 20))

@@ -1,4 +1,4 @@
-"""The node's side of its helper processes."""
+"""Tests how a node manages its helper processes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TASK = Task("", MergeRows([], {}))
 
 
 class SlowNursery:
-    """Its helpers are played by the test: they begin when it says so."""
+    """A nursery whose helpers the test plays, so that it decides when they are ready."""
 
     def __init__(self) -> None:
         self.born: list[socket.socket] = []
@@ -41,8 +41,8 @@ async def until(condition: Any) -> None:
             await asyncio.sleep(0.01)
 
 
-def test_a_task_whose_time_ended_before_a_helper_was_ready_is_not_begun() -> None:
-    """A helper that has not told its process id cannot be stopped: it would work on for nobody."""
+def test_a_task_that_times_out_before_a_helper_is_ready_never_starts() -> None:
+    """A helper cannot be stopped before it has reported its process id, so it would keep working in vain."""
 
     async def scene() -> None:
         nursery = SlowNursery()
@@ -55,14 +55,14 @@ def test_a_task_whose_time_ended_before_a_helper_was_ready_is_not_begun() -> Non
         (helper,) = nursery.born
         helper.setblocking(False)
         with pytest.raises(BlockingIOError):
-            helper.recv(1)  # neither a task, nor the end
+            helper.recv(1)  # the helper got no task, and its socket is still open
 
         found: list[Any] = []
         helpers.ask(TASK, msgspec.Raw, 1, 30.0, lambda answer, error: found.append(answer))
         say(helper, Ready(os.getpid()))
         say(helper, Answer())
         await until(lambda: found)
-        assert len(nursery.born) == 1, "the one that was slow to begin serves the next task"
+        assert len(nursery.born) == 1, "the slow helper should serve the next task"
 
     asyncio.run(scene())
 

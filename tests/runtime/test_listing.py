@@ -1,4 +1,4 @@
-"""What a node tells of tables and shards: whole, in order, as fresh as what was acknowledged before."""
+"""A node's lists of tables and shards are complete and ordered, and include every acknowledged change."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from nodes.wire.protocol import AskTables
 
 
 class Tables:
-    """An engine of s0 as far as the catalog needs it."""
+    """A fake engine of s0 for the catalog."""
 
     def __init__(self, *names: str) -> None:
         self.names = list(names)
@@ -40,7 +40,7 @@ class Tables:
 
 
 class Around:
-    """Three nodes, as far as questions and lists need them."""
+    """A fake node in a cluster of three."""
 
     node, boot, now, shards = 1, 1, 0, 6
 
@@ -71,13 +71,13 @@ def reading(engine: Any) -> Catalog:
     return catalog
 
 
-def test_a_table_is_told_with_names_in_the_order_of_its_keys() -> None:
+def test_key_columns_are_listed_by_name_in_key_order() -> None:
     (told,) = listing.tables(catalog_of("a"), AskTables(1, "a"))
     columns = [TableColumn("id", "BIGINT", False), TableColumn("n", "INT", True, True, 7)]
     assert told == Table("a", 2, columns, ["n", "id"], ["id"], ["n_check"])
 
 
-def test_a_default_is_told_in_the_clients_form() -> None:
+def test_a_default_is_converted_to_the_type_of_the_client() -> None:
     engine: Any = Tables("a")
     (_, table) = engine.tables()
     columns = (
@@ -93,7 +93,7 @@ def test_a_default_is_told_in_the_clients_form() -> None:
     assert [column.default_is_now for column in told.columns] == [False, False, True, False]
 
 
-def test_tables_come_in_bytewise_order_without_the_catalogs_own() -> None:
+def test_tables_are_in_bytewise_order_and_omit_the_system_table() -> None:
     catalog = catalog_of("é", "b", "Z", "a", "\U0001f600", "\uffff")
     assert page(catalog) == ["Z", "a", "b", "é", "\uffff", "\U0001f600"]
     assert page(catalog, name=SYSTEM_TABLE.name) == []
@@ -111,11 +111,11 @@ def test_tables_come_in_bytewise_order_without_the_catalogs_own() -> None:
         ({"name": "nope"}, []),
     ],
 )
-def test_the_page_that_was_asked_for_is_told(fields: dict[str, Any], found: list[str]) -> None:
+def test_the_requested_page_is_returned(fields: dict[str, Any], found: list[str]) -> None:
     assert page(catalog_of("a", "b", "c", "d"), **fields) == found
 
 
-def test_one_answer_is_bounded_whatever_is_asked() -> None:
+def test_the_size_of_a_page_is_bounded() -> None:
     catalog = catalog_of(*(f"t{number:04}" for number in range(listing.MOST_TABLES + 5)))
     assert len(page(catalog, most=10**9)) == listing.MOST_TABLES
 
@@ -128,7 +128,7 @@ def test_shards_own_all_slots_and_no_slot_twice(shards: int) -> None:
         assert {shard_of_slot(first, shards), shard_of_slot(last, shards)} == {number}
 
 
-def test_every_shard_is_told_and_a_leader_that_nobody_knows_is_none() -> None:
+def test_every_shard_is_listed_and_an_unknown_leader_is_zero() -> None:
     around: Any = Around()
     told = listing.shards(around)
     assert [shard.name for shard in told] == ["s0", "s1", "s2", "s3", "s4", "s5", "s6"]
@@ -142,7 +142,7 @@ def ask_fresh(catalog: Catalog, around: Any) -> tuple[FreshCatalog, list[StoreEr
     return FreshCatalog(around, 7, catalog.when, 10, lambda version, error: ends.append(error)), ends
 
 
-def test_a_list_waits_until_the_version_that_s0_named_is_here() -> None:
+def test_a_list_waits_for_the_catalog_version_that_s0_reported() -> None:
     engine = Tables("a")
     catalog = reading(engine)
     question, ends = ask_fresh(catalog, Around())

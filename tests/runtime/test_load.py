@@ -1,4 +1,4 @@
-"""How busy a loop is, by windows."""
+"""The load of an event loop is measured over time windows."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from nodes.runtime.load import HIGH, WINDOW_S, Load
 
 
 class Meter:
-    """A clock, and the work that a thread did by it."""
+    """A fake clock and a thread's CPU time."""
 
     def __init__(self) -> None:
         self.now = self.used = 0.0
@@ -18,7 +18,7 @@ class Meter:
         return self.load.is_high()
 
 
-def test_a_loop_is_busy_by_its_last_whole_window() -> None:
+def test_the_last_complete_window_decides_whether_the_load_is_high() -> None:
     meter = Meter()
     assert not meter.after(WINDOW_S / 2, 1.0)
     assert meter.after(WINDOW_S / 2, 1.0)
@@ -26,7 +26,7 @@ def test_a_loop_is_busy_by_its_last_whole_window() -> None:
     assert not meter.after(WINDOW_S / 2, 1.0)
 
 
-def test_a_window_is_as_long_as_nobody_asked() -> None:
+def test_a_window_lasts_until_the_next_query() -> None:
     meter = Meter()
     assert not meter.after(10 * WINDOW_S, HIGH - 0.01)
     assert meter.after(10 * WINDOW_S, HIGH + 0.01)

@@ -1,4 +1,4 @@
-"""What programs note for the traces of transactions: who may, what is refused, and that a refusal changes nothing."""
+"""Tests the notes that programs add to traces: who may add them, and that a refused message changes nothing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ COMMITTED = Note(ID, 1_700_000_000_000_900, "committed", "billing")
 
 
 class Node:
-    """A node as one connection of a client sees it."""
+    """A node together with one client connection."""
 
     is_open, role = True, CLIENT
 
@@ -47,7 +47,7 @@ class Node:
 
 
 @pytest.mark.parametrize("user", [0, ALICE])
-def test_notes_of_a_program_and_of_the_transactions_owner_are_steps_of_its_trace(user: int) -> None:
+def test_notes_from_a_program_or_the_owner_become_steps_of_the_trace(user: int) -> None:
     node = Node()
     assert isinstance(node.keep([PREPARED, COMMITTED], user), NotesKept)
     assert node.steps() == [
@@ -69,9 +69,7 @@ def test_notes_of_a_program_and_of_the_transactions_owner_are_steps_of_its_trace
         (Note(ID, 1, "prepared", "billing", "x" * (MOST_CHARACTERS + 1)), 0, "bad_request", "at most 200 characters"),
     ],
 )
-def test_a_note_that_is_refused_takes_the_others_of_its_message_with_it(
-    wrong: Note, user: int, code: str, words: str
-) -> None:
+def test_one_invalid_note_refuses_the_whole_message(wrong: Note, user: int, code: str, words: str) -> None:
     node = Node()
     failed = node.keep([PREPARED, wrong], user)
     assert isinstance(failed, Failed)

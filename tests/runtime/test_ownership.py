@@ -1,4 +1,4 @@
-"""A user's transactions, keys and ages are refused to others by every node alone: by the id, the key, the seal."""
+"""Any node can refuse another user's transaction, key or age on its own, from the id, the key or the seal."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TXN = ids.mint(NOW, 2, 1, 1, "c1", CLUSTER, ALICE)
 
 
 class Elsewhere:
-    """A node that the transaction is not open at; whatever it would ask of others is a failure."""
+    """A node that does not hold the transaction. Any attempt to contact another node fails the test."""
 
     node, boot, now, cluster_id = 1, 1, 0, CLUSTER
 
@@ -50,21 +50,21 @@ def test_only_its_user_and_an_operator_may_use_a_transaction() -> None:
 
 
 @pytest.mark.parametrize("verb", [RUN, COMMIT, ROLLBACK, SAVE, BACK_TO])
-def test_any_node_refuses_what_another_user_asks_in_it(verb: int) -> None:
+def test_any_node_refuses_requests_in_the_transaction_of_another_user(verb: int) -> None:
     parts: Any = (Elsewhere(), None, None, None)
     told: list[Any] = []
     Sessions(*parts).within(Within(1, ids.to_text(TXN), verb, user=MALLORY), told.append)
     assert isinstance(told[0], Forbidden)
 
 
-def test_a_fence_of_another_user_is_refused_before_anybody_is_asked() -> None:
+def test_a_fence_by_another_user_is_refused_locally() -> None:
     around: Any = Elsewhere()
     told: list[Any] = []
     Inquiries(around, None, lambda: 1).ask_fate(ids.to_text(TXN), True, 1_000, told.append, user=MALLORY)  # type: ignore[arg-type]
     assert isinstance(told[0], Forbidden)
 
 
-def test_a_key_is_another_one_for_each_user_and_stays_what_its_user_wrote() -> None:
+def test_keys_are_separate_for_each_user_and_keep_their_text() -> None:
     text = str(uuid4())
     keys = {key_of(text, user) for user in (PROGRAM, ALICE, MALLORY)}
     assert {len(key) for key in keys} == {16}
@@ -77,8 +77,8 @@ def test_a_key_is_another_one_for_each_user_and_stays_what_its_user_wrote() -> N
 # -- ages
 
 
-class Door:
-    """A client's connection to a node that takes every request, and ends it with an error that tells its age."""
+class FakeNode:
+    """A client's connection to a node that fails every request with an error that carries its age."""
 
     is_open, role = True, CLIENT
 
@@ -109,15 +109,15 @@ class Door:
         return self.told[-1]
 
 
-def test_the_age_that_an_error_tells_is_taken_back_from_the_same_user() -> None:
-    door = Door()
-    failed = door.ask(Call(1, Request([Statement("DELETE")]), user=ALICE))
+def test_the_age_from_an_error_is_accepted_from_the_same_user() -> None:
+    node = FakeNode()
+    failed = node.ask(Call(1, Request([Statement("DELETE")]), user=ALICE))
     age = failed.error.detail["age"]
     assert age == Ages(SECRET).to_text(ids.age_of(TXN))
-    door.ask(Begin(2, age, user=ALICE))
-    door.ask(Begin(3, age))
-    door.ask(Call(4, Request([Statement("DELETE")]), age=age, user=ALICE))
-    assert door.taken == [b"", *[ids.age_of(TXN)] * 3]
+    node.ask(Begin(2, age, user=ALICE))
+    node.ask(Begin(3, age))
+    node.ask(Call(4, Request([Statement("DELETE")]), age=age, user=ALICE))
+    assert node.taken == [b"", *[ids.age_of(TXN)] * 3]
 
 
 def of_time(time: int, secret: bytes = SECRET) -> str:
@@ -138,20 +138,20 @@ def of_time(time: int, secret: bytes = SECRET) -> str:
         (of_time(NOW - at_ms(Constants().txn_age_max_ms) - 1), ALICE, "older than a transaction may become"),
     ],
 )
-def test_an_age_that_is_forged_foreign_or_too_old_is_refused_in_words(age: str, user: int, why: str) -> None:
-    door = Door()
-    failed = door.ask(Begin(1, age, user=user))
+def test_a_forged_foreign_or_expired_age_is_refused_with_a_reason(age: str, user: int, why: str) -> None:
+    node = FakeNode()
+    failed = node.ask(Begin(1, age, user=user))
     assert isinstance(failed, Failed)
-    assert (failed.error.code, failed.error.sqlstate, door.taken) == ("bad_request", "22023", [])
+    assert (failed.error.code, failed.error.sqlstate, node.taken) == ("bad_request", "22023", [])
     assert why in failed.error.message
     assert failed.error.message.endswith("nothing happened")
 
 
-def test_what_is_kept_of_an_error_is_not_sealed_twice() -> None:
-    """An open transaction tells its end to everybody who asks later."""
-    door, kept = Door(), Conflict("lost", detail={"age": ids.age_of(TXN).hex()})
+def test_the_age_in_a_stored_error_is_not_sealed_twice() -> None:
+    """An interactive transaction returns the same error object to every later request."""
+    node, kept = FakeNode(), Conflict("lost", detail={"age": ids.age_of(TXN).hex()})
     told: list[StoreError] = []
     for number in (1, 2):
-        door.clients._sender(door, number, lambda number, end: end)(kept)  # type: ignore[arg-type]
-        told.append(door.told[-1].error.detail["age"])
+        node.clients._sender(node, number, lambda number, end: end)(kept)  # type: ignore[arg-type]
+        told.append(node.told[-1].error.detail["age"])
     assert told == [of_time(NOW)] * 2

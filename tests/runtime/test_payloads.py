@@ -1,4 +1,4 @@
-"""What one peer gets in a turn leaves in as few frames as it takes."""
+"""The messages for one peer in one turn of the loop are sent in as few frames as possible."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from nodes.runtime import messages
 from nodes.runtime.messages import payloads, peers
 
 
-def test_what_is_over_the_bound_of_a_frame_leaves_in_several(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_over_the_frame_limit_are_split_into_several_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     items = [(number, Outcome(b"x" * 30, True, number, "c1")) for number in range(9)]
     assert len(payloads(items)) == 1
     monkeypatch.setattr(messages, "MAX_NODE_BYTES", 100)

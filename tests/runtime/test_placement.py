@@ -1,4 +1,4 @@
-"""What a node hears of who joined, before and after that is chosen (nodes/replicas/placement.py)."""
+"""Tests how a node handles membership changes before and after they are chosen (nodes/replicas/placement.py)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from nodes.runtime.messages import MembersAre
 N4 = NodeFacts(4, b"i4", "127.0.0.1", 7104)
 
 
-def test_who_the_log_names_is_heard_also_when_less_is_told_to_be_chosen() -> None:
-    """A majority may need it: an older word of the members must not have it unheard again."""
+def test_a_node_named_in_the_log_stays_admitted_despite_an_older_chosen_roster() -> None:
+    """A majority may need that node, so an older report of the members must not lock it out."""
     founding = {SYSTEM: (1, 2, 3)}
     rosters: list[Roster] = []
     named = Configuration(30, with_learner(Members((1, 2, 3), roster=Roster((N4,))), 4))
@@ -35,11 +35,11 @@ def test_who_the_log_names_is_heard_also_when_less_is_told_to_be_chosen() -> Non
     placement.tick()
     assert rosters[-1].joined == (N4,)
     placement.tick()
-    assert len(rosters) == 3, "what is heard already is not told again"
+    assert len(rosters) == 3, "an unchanged roster should not be announced again"
 
 
-def test_a_node_is_not_taken_for_free_while_a_group_has_told_nothing_or_knew_less() -> None:
-    """Whose leader knew less of what is wanted might yet make it a member, and then the group would lose it."""
+def test_a_node_is_not_free_until_every_group_has_reported_with_the_current_roster() -> None:
+    """A leader with an older roster might still add the node, and its group would then lose a member."""
     founding = {SYSTEM: (1, 2, 3), "s1": (1, 2, 3)}
     leaving = Members((1, 2, 3), roster=Roster(leaving={3: 0}), roster_slot=20)
     system = SimpleNamespace(log=SimpleNamespace(configuration=Configuration(20, leaving)), served_epoch=0, stopped="")
@@ -63,8 +63,8 @@ def test_a_node_is_not_taken_for_free_while_a_group_has_told_nothing_or_knew_les
         assert placement._is_free(3) is is_free
 
 
-def test_who_was_removed_lets_go_whatever_its_log_names_that_was_never_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its log has later members, of a leader that nobody follows any more; and not if those are known to be chosen."""
+def test_a_removed_replica_leaves_despite_unchosen_members_in_its_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its log has a later configuration from a deposed leader. The replica stays only if it knows that is chosen."""
     founding = {SYSTEM: (1, 2, 3), "s1": (1, 2, 3)}
     later = Configuration(29, with_learner(Members((1, 2, 3)), 4))
     group = SimpleNamespace(log=SimpleNamespace(configuration=later), configuration=founded(1, 2, 3))
@@ -72,11 +72,11 @@ def test_who_was_removed_lets_go_whatever_its_log_names_that_was_never_chosen(mo
         node=2, now=0, router=Router(founding), log=logging.getLogger("test"), groups={ids.group_code("s1"): group}
     )
     placement = Placement(driver, founding, founding[SYSTEM])  # type: ignore[arg-type]
-    let_go: list[int] = []
-    monkeypatch.setattr(placement, "_leave", lambda group, slot: let_go.append(slot))
+    left_at: list[int] = []
+    monkeypatch.setattr(placement, "_leave", lambda group, slot: left_at.append(slot))
     removed = MembersAre(26, Members((1, 3), former=(2,)))
     placement.on_members_are(ids.group_code("s1"), removed)
-    assert let_go == [26]
+    assert left_at == [26]
     group.configuration = later
     placement.on_members_are(ids.group_code("s1"), removed)
-    assert let_go == [26]
+    assert left_at == [26]

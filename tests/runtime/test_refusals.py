@@ -1,4 +1,4 @@
-"""What a client is told of a refusal: the other transaction, the place as its key's values, and what would help."""
+"""The error for a refusal names the other transaction, the values of the key, and a remedy."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def told(
 
 
 @pytest.mark.parametrize("width", range(4))
-def test_a_place_is_told_as_the_values_of_its_key_in_the_form_of_results(width: int) -> None:
+def test_a_key_is_reported_with_the_same_value_types_as_results(width: int) -> None:
     conflict, _ = told(WOUNDED, width)
     assert (conflict.transaction, conflict.table, conflict.key) == (WINNER, "visits", GIVEN[:width])
     wire = msgspec.msgpack.encode(conflict)
     assert msgspec.msgpack.decode(wire, type=ConflictInfo) == conflict
 
 
-def test_words_name_the_row_what_begins_alike_or_the_table() -> None:
+def test_the_message_names_the_row_the_key_prefix_or_the_table() -> None:
     assert "needs the row (place, at, tag) = (it, 2026-01-02 00:00:00+00:00," in told(WOUNDED, 3)[1]
     assert "needs the key prefix (place) = (it) of visits" in told(WOUNDED, 1)[1]
     assert "needs table visits," in told(WOUNDED)[1]
@@ -68,26 +68,26 @@ def test_a_table_that_this_node_does_not_know_has_no_name_and_no_key() -> None:
     assert "a table" in words
 
 
-def test_who_waited_too_long_hears_how_long_for_whom_and_that_more_time_may_help() -> None:
+def test_a_lock_timeout_reports_the_wait_the_blocker_and_a_remedy() -> None:
     conflict, words = told(TIMED_OUT, 1, waited_ms=250)
     assert (conflict.cause, conflict.waited_ms, conflict.transaction) == ("timed_out", 250, WINNER)
     assert "waited 250 ms" in words
     assert "timeout_ms" in conflict.help
 
 
-def test_whose_time_was_up_without_anybody_in_its_way_hears_that() -> None:
+def test_a_timeout_without_a_blocker_says_so() -> None:
     conflict, words = told(TIMED_OUT, table=0, winner=b"")
     assert (conflict.transaction, conflict.cause) == ("", "timed_out")
     assert "no other transaction was in its way" in words
 
 
-def test_who_was_planned_with_an_older_definition_hears_of_which_table() -> None:
+def test_a_stale_plan_names_the_changed_table() -> None:
     conflict, words = told(STALE, winner=b"")
     assert (conflict.table, conflict.cause) == ("visits", "table_changed")
     assert "table visits was altered or dropped" in words
 
 
-def test_long_values_are_cut_in_words_alone() -> None:
+def test_long_values_are_truncated_only_in_the_message() -> None:
     text = "x" * 1_000
     refusal = Refused(TXN, "s1", WOUNDED, winner=OTHER, table=4, key=keys.encode(["TEXT"], [text]))
     info = error_of(refusal, {4: VISITS}.get).info
@@ -96,8 +96,8 @@ def test_long_values_are_cut_in_words_alone() -> None:
     assert "x" * MOST_CHARACTERS not in info.message
 
 
-def test_every_cause_has_a_name_to_be_counted_by() -> None:
-    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TOO_LATE}, "all but NOT_LEADER and FAILED"
+def test_every_cause_has_a_name_for_the_counters() -> None:
+    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TOO_LATE}, "CAUSES omits only NOT_LEADER and FAILED"
     assert NOT_LEADER not in CAUSES
     assert cause_of(Refused(TXN, "s1", WOUNDED)) == "wounded"
     failed = Refused(TXN, "s1", FAILED, error=ErrorInfo("constraint", "a CHECK", "23514"))
@@ -106,7 +106,7 @@ def test_every_cause_has_a_name_to_be_counted_by() -> None:
 
 @pytest.mark.parametrize(("reason", "retryable"), [(FENCED, False), ("in doubt: its gateway did not decide", True)])
 def test_an_abort_says_whether_another_try_can_help(reason: str, retryable: bool) -> None:
-    """Who fenced it relies on that it never happens; nobody relies on what its home ended."""
+    """A caller who fenced a transaction relies on it never happening. Nobody relies on an abort by its home."""
     refusal = Refused(b"", "s1", ENDED, error=ErrorInfo("aborted", reason, "40000"))
     info = error_of(refusal, {}.get).info
     assert (info.code, info.outcome, info.retryable) == ("aborted", DID_NOT_HAPPEN, retryable)

@@ -1,4 +1,4 @@
-"""Secrets that are replaced while nodes are connected: nobody is lost, and who has only the former one is put out."""
+"""Rotating secrets loses no peer, and closes the connections that only proved the old secret."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_nodes_renew_their_connections_and_lose_nobody(play: Scene) -> None:
 
 
 @pytest.mark.parametrize("number", [0, 2])
-def test_a_connection_made_by_a_secret_that_has_ended_is_closed(play: Scene, number: int) -> None:
+def test_a_connection_with_a_retired_secret_is_closed(play: Scene, number: int) -> None:
     async def scene() -> None:
         present = SECRETS
         async with running(1, secrets=lambda: present) as (n1,):

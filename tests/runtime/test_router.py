@@ -1,4 +1,4 @@
-"""Placement of groups over nodes, and guesses of who leads them."""
+"""Tests the placement of groups on nodes, and how the router guesses their leaders."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_one_node_has_one_coordinator_group() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "shards", "replicas"), SIZES)
-def test_every_group_has_its_replicas_on_as_many_nodes(nodes: int, shards: int, replicas: int) -> None:
+def test_the_replicas_of_a_group_are_on_distinct_nodes(nodes: int, shards: int, replicas: int) -> None:
     groups = place(nodes, shards, replicas)
     assert set(groups) == {f"s{i}" for i in range(shards + 1)} | {f"c{i + 1}" for i in range(min(3, nodes))}
     for group, members in groups.items():
@@ -40,7 +40,7 @@ def test_every_group_has_its_replicas_on_as_many_nodes(nodes: int, shards: int, 
 
 
 @pytest.mark.parametrize(("nodes", "shards", "replicas"), SIZES)
-def test_no_node_is_preferred_for_two_shards_more_than_another(nodes: int, shards: int, replicas: int) -> None:
+def test_preferred_leaders_are_spread_evenly(nodes: int, shards: int, replicas: int) -> None:
     groups = place(nodes, shards, replicas)
     leaders = [groups[f"s{i}"][0] for i in range(1, shards + 1)]
     counts = [leaders.count(node) for node in range(1, nodes + 1)]
@@ -76,13 +76,13 @@ def test_a_refusal_that_names_the_leader_is_believed() -> None:
 
 @pytest.mark.parametrize("hint", [0, 2, 9])
 def test_a_refusal_without_a_usable_hint_moves_to_the_next_member(hint: int) -> None:
-    """No leader known, the refusing node itself, or no member."""
+    """The hints name no leader, the refusing node itself, and a non-member."""
     guesses = router()
     guesses.on_hint("s1", 2, hint)
     assert guesses.leader_of("s1") == 3
 
 
-def test_refusals_of_all_members_come_round() -> None:
+def test_refusals_cycle_through_all_members() -> None:
     guesses, asked = router(), []
     for _ in range(4):
         asked.append(guesses.leader_of("s1"))
@@ -90,14 +90,14 @@ def test_refusals_of_all_members_come_round() -> None:
     assert asked == [2, 3, 1, 2]
 
 
-def test_a_late_refusal_of_a_node_no_longer_asked_changes_nothing() -> None:
+def test_a_late_refusal_from_an_earlier_guess_is_ignored() -> None:
     guesses = router()
     guesses.on_hint("s1", 2, 3)
     guesses.on_hint("s1", 2, 1)
     assert guesses.leader_of("s1") == 3
 
 
-def test_a_local_replica_knows_better_than_hints() -> None:
+def test_a_local_replica_overrides_hints() -> None:
     guesses, led_by = router(), [3]
     guesses.add_local("s1", lambda: led_by[0])
     guesses.on_hint("s1", 3, 1)

@@ -1,4 +1,4 @@
-"""What a wide status says of each node, put together from those that answered."""
+"""Tests how a wide status is merged from the nodes that answered."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ def answer(**facts: object) -> status.Status:
     ("sent_ms", "theirs_ms", "received_ms", "ahead_ms"),
     [(1_000, 1_000, 1_000, 0), (1_000, 1_010, 1_020, 0), (1_000, 1_510, 1_020, 500), (1_000, 10, 1_020, -1_000)],
 )
-def test_a_clock_is_compared_with_the_middle_of_the_way_there_and_back(sent_ms, theirs_ms, received_ms, ahead_ms):
+def test_a_clock_is_compared_with_the_midpoint_of_the_round_trip(sent_ms, theirs_ms, received_ms, ahead_ms):
     assert status.clock_ahead_ms(sent_ms, theirs_ms, received_ms) == ahead_ms
 
 
-def test_what_a_node_alone_can_tell_is_null_while_it_is_silent():
+def test_the_details_of_a_silent_node_are_null():
     first, second = status.merged({1: answer()}, ADDRESSES, {1: 5, 2: 6}, {})["nodes"]
     assert (first["up"], first["boot"], first["free_bytes"], first["clock_ahead_ms"]) == (True, 3, 7, 0)
     assert (second["up"], second["boot"], second["free_bytes"], second["clock_ahead_ms"]) == (False, None, None, None)
 
 
-def test_each_node_is_told_with_the_time_since_when_it_is_reached_or_silent():
+def test_each_node_has_the_time_since_which_it_is_up_or_silent():
     nodes = status.merged({1: answer()}, ADDRESSES, {1: 5, 2: 6}, {})["nodes"]
     assert [(node["up"], node["since_ms"]) for node in nodes] == [(True, 5), (False, 6)]
 
 
-def test_the_clock_of_a_peer_is_told_as_it_was_measured():
+def test_the_clock_offset_of_a_peer_is_reported_as_measured():
     merged = status.merged({1: answer(), 2: answer(clock_ahead_ms=-40)}, ADDRESSES, {1: 5, 2: 6}, {})
     assert [node["clock_ahead_ms"] for node in merged["nodes"]] == [0, -40]
 
 
-def test_what_nodes_did_and_saw_is_told_by_the_clock_of_the_node_that_was_asked():
+def test_times_are_converted_to_the_clock_of_the_node_that_was_asked():
     def seen(at_ms: int, kind: str) -> dict[str, object]:
         return {"at_ms": at_ms, "kind": kind, "node": 2, "group": "", "words": ""}
 
@@ -61,16 +61,16 @@ def system(leader: int | None) -> dict[str, object]:
     return {"group": "s0", "leader": leader, "epoch": 1, "replicas": [replica]}
 
 
-def test_who_waits_leaves_or_is_gone_is_told_as_all_that_answered_know_it():
+def test_waiting_leaving_and_removed_nodes_are_merged_from_all_answers():
     first = answer(waiting=[[4, "n4:7104", "aa"], [5, "n5:7105", "bb"], [6, "n6:7106", "cc"]], leaving=[[2, 0], [3, 0]])
     second = answer(waiting=[[4, "n4:7104", "aa"]], leaving=[[2, 5]], gone=[3, 6], groups=[system(2)])
     merged = status.merged({1: second, 2: first}, ADDRESSES | {5: ("n5", 7105)}, {1: 5, 2: 6, 5: 7}, {})
-    assert merged["waiting"] == [[4, "n4:7104", "aa"]]  # n5 was let in, n6 removed
-    assert merged["leaving"] == [[2, 5]]  # the leader of s0 knows who takes its place
+    assert merged["waiting"] == [[4, "n4:7104", "aa"]]  # n5 was added and n6 removed
+    assert merged["leaving"] == [[2, 5]]  # the leader of s0 knows the successor
     assert merged["gone"] == [3, 6]
 
 
-def test_a_newcomer_is_found_with_whomever_it_asked():
+def test_a_joining_node_is_found_whichever_node_it_contacted():
     facts = status.newcomer([answer(), answer(waiting=[list(status.waiting_entry(NEWCOMER))])], 4)
     assert facts == NEWCOMER
     assert status.newcomer([answer()], 4) is None

@@ -1,4 +1,4 @@
-"""One node asks all the others: it waits for those that are connected, not for ever, and says who was silent."""
+"""A survey asks all other nodes, waits a limited time for the connected ones, and names those that were silent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from nodes.runtime.messages import (
     NodeTraceIs,
     NodeTransactionsAre,
 )
-from tests.runtime.test_pages import transaction
+from tests.runtime.test_transaction_lists import transaction
 
 TXN = transaction(1)
 
@@ -98,7 +98,7 @@ class Around:
 
 
 class _Driver:
-    """As much of a driver as a survey asks."""
+    """A fake driver for the survey."""
 
     def __init__(self, around: Around) -> None:
         self.trace = self.gateway = self.inquiries = self
@@ -138,7 +138,7 @@ def test_a_narrow_status_asks_nobody(around: Around) -> None:
     assert around.told == []
 
 
-def test_a_wide_status_is_told_when_the_last_connected_node_has_answered(around: Around) -> None:
+def test_a_wide_status_completes_when_the_last_connected_node_answers(around: Around) -> None:
     told: list[dict[str, Any]] = []
     around.survey.status(True, told.append)
     assert [(peer, type(question)) for peer, question in around.told] == [(2, AskNodeStatus), (3, AskNodeStatus)]
@@ -151,7 +151,7 @@ def test_a_wide_status_is_told_when_the_last_connected_node_has_answered(around:
     assert len(told) == 1
 
 
-def test_a_node_that_is_not_connected_is_not_waited_for_and_told_with_the_time_it_was_last_heard(
+def test_a_disconnected_node_is_reported_at_once_with_its_last_contact(
     around: Around,
 ) -> None:
     around.now_ms = 60_000
@@ -167,14 +167,14 @@ def test_a_node_that_is_not_connected_is_not_waited_for_and_told_with_the_time_i
     assert [node["since_ms"] for node in status["nodes"]] == [50_000, 50_000, 60_000]
 
 
-def test_a_node_that_is_connected_but_silent_is_waited_for_a_while_and_told_since_when(around: Around) -> None:
+def test_a_silent_node_is_reported_with_its_last_contact_after_the_wait(around: Around) -> None:
     told: list[dict[str, Any]] = []
     around.survey.status(True, told.append)
     around.answer_status(2)
     around.answer_status(3)
     around.told.clear()
     around.now_ms = 61_000
-    around.survey.on_heard(3)  # whatever it said: nobody asked for a status meanwhile
+    around.survey.on_heard(3)  # any message counts as contact
     around.now_ms = 70_000
     around.survey.status(True, told.append)
     around.answer_status(2)
@@ -185,7 +185,7 @@ def test_a_node_that_is_connected_but_silent_is_waited_for_a_while_and_told_sinc
 
 
 @pytest.mark.parametrize("hours", [-1, 1])
-def test_a_clock_that_was_set_changes_no_age(around: Around, hours: int) -> None:
+def test_a_clock_jump_changes_no_age(around: Around, hours: int) -> None:
     around.survey.on_heard(3)
     around.connected.discard(3)
     around.now_ms, around.clock_set_ms = 64_000, hours * 3_600_000
@@ -195,7 +195,7 @@ def test_a_clock_that_was_set_changes_no_age(around: Around, hours: int) -> None
     assert [around.clock_ms() - node["since_ms"] for node in told[0]["nodes"]] == [14_000, 14_000, 14_000]
 
 
-def test_who_let_the_time_pass_is_asked_but_not_waited_for_until_it_says_something(around: Around) -> None:
+def test_a_node_that_missed_an_answer_is_not_awaited_until_it_is_heard_again(around: Around) -> None:
     told: list[dict[str, Any]] = []
     around.survey.status(True, told.append)
     around.answer_status(2)
@@ -203,17 +203,17 @@ def test_who_let_the_time_pass_is_asked_but_not_waited_for_until_it_says_somethi
     around.told.clear()
     around.survey.status(True, told.append)
     around.answer_status(2)
-    assert [up(each) for each in told] == [[1, 2], [1, 2]], "at once"
+    assert [up(each) for each in told] == [[1, 2], [1, 2]], "the survey should not wait for n3"
     around.answer_status(3)  # late
     around.told.clear()
     around.survey.status(True, told.append)
     around.answer_status(2)
-    assert len(told) == 2, "it is waited for again"
+    assert len(told) == 2, "the survey should wait for n3 again"
     around.answer_status(3)
     assert up(told[2]) == [1, 2, 3]
 
 
-def test_a_new_connection_is_waited_for(around: Around) -> None:
+def test_a_reconnected_node_is_awaited_again(around: Around) -> None:
     told: list[dict[str, Any]] = []
     around.survey.status(True, told.append)
     around.answer_status(2)
@@ -225,7 +225,7 @@ def test_a_new_connection_is_waited_for(around: Around) -> None:
     assert len(told) == 1
 
 
-def test_the_clocks_are_compared_at_the_middle_of_the_question(around: Around) -> None:
+def test_clocks_are_compared_at_the_midpoint_of_the_round_trip(around: Around) -> None:
     told: list[dict[str, Any]] = []
     around.survey.status(True, told.append)
     around.now_ms += 100
@@ -243,7 +243,7 @@ def test_an_answer_that_comes_too_late_changes_nothing(around: Around) -> None:
     assert len(told) == 1
 
 
-def test_transactions_are_gathered_from_all(around: Around) -> None:
+def test_transactions_are_gathered_from_all_nodes(around: Around) -> None:
     told: list[Transactions | StoreError] = []
     around.survey.transactions("newest", 10, "", told.append)
     for peer, question in list(around.told):
@@ -255,7 +255,7 @@ def test_transactions_are_gathered_from_all(around: Around) -> None:
     assert page.since_us == {1: 11, 2: 22, 3: 22}
 
 
-def test_a_trace_is_gathered_from_all_with_its_fate(around: Around) -> None:
+def test_a_trace_is_gathered_from_all_nodes_with_its_fate(around: Around) -> None:
     told: list[Trace | StoreError] = []
     around.survey.trace(TXN.id, told.append)
     for peer, question in list(around.told):
@@ -306,7 +306,7 @@ def test_a_foreign_id_a_wrong_filter_and_an_unfounded_cluster_are_refused_at_onc
     assert around.told == []
 
 
-def test_a_node_answers_what_another_one_asks(around: Around) -> None:
+def test_a_node_answers_the_survey_of_another(around: Around) -> None:
     for question in (
         AskNodeStatus(5),
         AskNodeTransactions(5, "newest", 10, ""),
@@ -317,7 +317,7 @@ def test_a_node_answers_what_another_one_asks(around: Around) -> None:
     assert kinds == [(2, NodeStatusIs, 5), (2, NodeTransactionsAre, 5), (2, NodeTraceIs, 5)]
 
 
-def test_what_is_not_the_surveys_is_left_to_others(around: Around) -> None:
+def test_the_survey_does_not_consume_other_messages(around: Around) -> None:
     assert not around.survey.receive(2, "a message of the founding")
 
 

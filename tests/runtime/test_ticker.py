@@ -1,4 +1,4 @@
-"""When a node ticks (nodes/runtime/ticker.py), by a clock that the test moves."""
+"""Tests when a node ticks (nodes/runtime/ticker.py), with a fake clock."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ class FakeLoop:
         return self.now
 
     def call_at(self, when: float, then: Callable[[], None]) -> None:
-        assert self.timer is None, "one timer at a time"
+        assert self.timer is None, "a timer is already set"
         self.timer = when, then
 
     def fire(self, late: float = 0.0) -> float:
-        """When the timer came."""
-        assert self.timer is not None, "a node never stops ticking"
+        """Fires the timer, `late` seconds late, and returns the time."""
+        assert self.timer is not None, "the node stopped ticking"
         (when, then), self.timer = self.timer, None
         self.now = max(self.now, when + late)
         then()
@@ -37,7 +37,7 @@ class FakeLoop:
 
 
 class Node:
-    """`ticks` are (time in ticks, place)."""
+    """Records each tick in `ticks` as (time in ticks, position in the heartbeat period)."""
 
     def __init__(self, start: float = 1000.0) -> None:
         self.loop: Any = FakeLoop(start)
@@ -51,7 +51,7 @@ class Node:
         self.ticket += self.is_busy
 
     def wakes(self, count: int, late: float = 0.0) -> list[int]:
-        """So many times; how many ticks each had."""
+        """Fires the timer `count` times, and returns the number of ticks in each wake-up."""
         found = []
         for _ in range(count):
             before = len(self.ticks)
@@ -61,18 +61,18 @@ class Node:
 
 
 @pytest.mark.parametrize("start", [1000.0, 1000.013, 1000.0499, 1000.05, 1000.099, 7.0])
-def test_nodes_of_a_machine_tick_and_beat_at_once(start: float) -> None:
+def test_nodes_on_one_machine_tick_and_beat_in_step(start: float) -> None:
     node, other = Node(start), Node(2000.0)
     for each in (node, other):
         each.wakes(6)
         assert all(at == round(at) and place == at % 2 for at, place in each.ticks), each.ticks
 
 
-def test_who_writes_ticks_every_time() -> None:
+def test_a_busy_node_wakes_for_every_tick() -> None:
     assert Node().wakes(20) == [1] * 20
 
 
-def test_who_rests_wakes_up_for_beats_alone_and_misses_no_tick() -> None:
+def test_an_idle_node_wakes_only_for_heartbeats_and_misses_no_tick() -> None:
     node = Node()
     node.is_busy = False
     node.wakes(2)
@@ -81,7 +81,7 @@ def test_who_rests_wakes_up_for_beats_alone_and_misses_no_tick() -> None:
     assert node.ticks[-1][0] % 2 == 0
 
 
-def test_who_begins_to_write_again_ticks_every_time_from_the_next_beat_on() -> None:
+def test_a_node_that_becomes_busy_wakes_for_every_tick_after_the_next_heartbeat() -> None:
     node = Node()
     node.is_busy = False
     node.wakes(5)
@@ -91,7 +91,7 @@ def test_who_begins_to_write_again_ticks_every_time_from_the_next_beat_on() -> N
 
 @pytest.mark.parametrize("missed", [1, 2, 3, 4, 7, 100, 101])
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_what_a_pause_missed_is_not_made_up_for_and_beats_stay_where_they_are(missed: int, is_busy: bool) -> None:
+def test_ticks_missed_in_a_pause_are_dropped_and_heartbeats_stay_aligned(missed: int, is_busy: bool) -> None:
     node = Node()
     node.is_busy = is_busy
     node.wakes(5)
@@ -103,7 +103,7 @@ def test_what_a_pause_missed_is_not_made_up_for_and_beats_stay_where_they_are(mi
     assert all(at % 2 == 0 for at, place in node.ticks[-2:] if place == 0), node.ticks
 
 
-def test_a_timer_that_comes_early_is_waited_for_again_or_counts() -> None:
+def test_an_early_timer_counts_only_if_it_is_nearly_due() -> None:
     node = Node()
     for early in (0.002, 0.02):
         before = len(node.ticks)

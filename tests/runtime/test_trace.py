@@ -1,4 +1,4 @@
-"""What a node remembers of transactions: everything bounded, nothing of the parameters' values, all of it tellable."""
+"""A node's records of transactions are bounded, hold no parameter values, and can all be reported."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STATEMENTS = [Statement("UPDATE people SET name = $1 WHERE id = $2", [SECRET, 7]
 
 
 class Clock:
-    """Microseconds that the test moves."""
+    """A fake clock in microseconds."""
 
     def __init__(self) -> None:
         self.now = 1_000_000
@@ -60,7 +60,7 @@ def counters(found: list[Any]) -> list[int]:
     return sorted(int.from_bytes(ids.from_text(one.id)[12:17], "big") for one in found)
 
 
-def test_an_attempt_is_told_with_its_statements_but_not_their_values(node: Node) -> None:
+def test_an_attempt_is_reported_with_its_statements_but_not_their_values(node: Node) -> None:
     node.attempt(1)
     (told,) = node.listed(NEWEST)
     assert (told.id, told.gateway, told.state, told.shards) == (ids.to_text(txn_of(1)), NODE, COMMITTED, ["s1", "s2"])
@@ -75,7 +75,7 @@ def test_named_parameters_and_every_type_of_value_have_a_type(node: Node) -> Non
     assert told.statements[0].params == ["integer", "text", "boolean", "null", "number", "bytes", "list", "object"]
 
 
-def test_of_a_large_request_the_first_statements_are_kept_and_the_rest_counted(node: Node) -> None:
+def test_a_large_request_keeps_its_first_statements_and_counts_the_rest(node: Node) -> None:
     node.attempt(1, statements=[Statement("x" * 100_000, list(range(500)))] * 1_000)
     (told,) = node.listed(NEWEST)
     assert (len(told.statements), told.left_out) == (traces.STATEMENTS_KEPT, 1_000 - traces.STATEMENTS_KEPT)
@@ -91,7 +91,7 @@ def test_statements_that_come_one_by_one_are_added(node: Node) -> None:
     assert (told.state, told.ended_us, told.duration_us) == (ACTIVE, 0, 0)
 
 
-def test_the_newest_are_bounded_and_a_lasting_attempt_that_was_pushed_out_still_ends(node: Node) -> None:
+def test_the_newest_are_bounded_and_an_evicted_attempt_can_still_end(node: Node) -> None:
     lasting = node.attempt(1, state=ACTIVE)
     for counter in range(2, traces.NEWEST_KEPT + 2):
         node.attempt(counter)
@@ -114,7 +114,7 @@ def test_the_slowest_are_kept_when_many_fast_ones_follow(node: Node) -> None:
     assert [step.step for step in found] == [steps.BEGUN, steps.ANSWERED]
 
 
-def test_the_slow_of_old_days_make_place_for_those_of_now(node: Node) -> None:
+def test_old_slow_attempts_make_room_for_recent_ones(node: Node) -> None:
     node.attempt(1, took_us=50_000)
     for counter in (2, 3):
         node.clock.now += traces.SLOW_KEPT_US
@@ -132,7 +132,7 @@ def test_the_aborted_are_kept_with_their_cause_and_bounded(node: Node) -> None:
 
 
 @pytest.mark.parametrize("which", [NEWEST, SLOW, ABORTED])
-def test_a_page_of_a_node_holds_the_first_ones_behind_the_cursor(node: Node, which: str) -> None:
+def test_a_page_starts_after_the_cursor(node: Node, which: str) -> None:
     for counter, took_us in enumerate((500, 100, 900, 300, 700)):
         node.attempt(counter, took_us, ABORTED)
     every = node.listed(which)
@@ -141,14 +141,14 @@ def test_a_page_of_a_node_holds_the_first_ones_behind_the_cursor(node: Node, whi
     assert node.trace.transactions(which, 2, rank(every[1], which)) == every[2:4]
 
 
-def test_an_attempt_knows_the_one_that_followed_it(node: Node) -> None:
+def test_an_attempt_links_to_its_retry(node: Node) -> None:
     first = node.attempt(1, state=ABORTED)
     node.trace.begin(txn_of(2), 2, ["s1"], STATEMENTS, first)
     told = {one.id: one.retried_as for one in node.listed(NEWEST)}
     assert told == {ids.to_text(txn_of(1)): ids.to_text(txn_of(2)), ids.to_text(txn_of(2)): ""}
 
 
-def test_an_unknown_outcome_is_told_as_undecided(node: Node) -> None:
+def test_an_unknown_outcome_is_reported_as_undecided(node: Node) -> None:
     node.trace.end(node.attempt(1, state=ACTIVE), UNDECIDED, code="outcome_unknown")
     (told,) = node.listed(NEWEST)
     assert (told.state, told.code) == (UNDECIDED, "outcome_unknown")
@@ -176,14 +176,14 @@ def test_steps_of_the_gateway_and_of_this_nodes_groups_are_found_by_id(node: Nod
     assert {step.node for step in found} == {NODE}
 
 
-def test_a_cause_is_told_in_words_and_its_winner_as_an_id(node: Node) -> None:
+def test_a_cause_is_reported_as_text_and_its_winner_as_an_id(node: Node) -> None:
     node.trace.note(steps.TURNED_DOWN, txn_of(1), "s1", (WOUNDED, txn_of(2)))
     _, (step,) = node.trace.find(txn_of(1))
     assert step.detail == {"cause": traces.CAUSES[WOUNDED], "winner": ids.to_text(txn_of(2))}
 
 
 @pytest.mark.parametrize("step", steps.DETAILS)
-def test_every_step_can_be_told(node: Node, step: str) -> None:
+def test_every_step_can_be_reported(node: Node, step: str) -> None:
     values = tuple(7 if name != "winner" else b"" for name in steps.DETAILS[step])
     node.trace.note(step, txn_of(1), "c1", values)
     _, (told,) = node.trace.find(txn_of(1))
@@ -191,7 +191,7 @@ def test_every_step_can_be_told(node: Node, step: str) -> None:
     assert len(told.detail) == len(values)
 
 
-def test_an_id_that_nobody_noted_has_no_steps(node: Node) -> None:
+def test_an_unknown_id_has_no_steps(node: Node) -> None:
     assert node.trace.find(txn_of(9)) == (None, [])
 
 
@@ -205,7 +205,7 @@ def test_the_ring_is_bounded_and_says_how_far_back_it_reaches(node: Node) -> Non
     assert node.trace.since_us == oldest.at_us > started
 
 
-def test_notes_of_programs_are_bounded_and_take_no_place_from_the_nodes_own_events(node: Node) -> None:
+def test_notes_of_programs_are_bounded_and_evict_no_events_of_the_node(node: Node) -> None:
     node.trace.note(steps.ARRIVED, txn_of(1), "s1", 1)
     since_us = node.trace.since_us
     for number in range(traces.RING_NOTES + 1):
@@ -215,7 +215,7 @@ def test_notes_of_programs_are_bounded_and_take_no_place_from_the_nodes_own_even
     assert node.trace.since_us == since_us
 
 
-def test_the_aborted_and_the_slow_are_remarkable_once_a_second_after_their_end(node: Node) -> None:
+def test_aborted_and_slow_attempts_become_remarkable_a_second_after_their_end(node: Node) -> None:
     aborted = node.attempt(1, state=ABORTED)
     assert node.trace.take_remarkable() is None
     node.clock.now += traces.REMARKABLE_AFTER_US
@@ -233,7 +233,7 @@ def test_the_aborted_and_the_slow_are_remarkable_once_a_second_after_their_end(n
     assert node.trace.take_remarkable() is None
 
 
-def test_steps_that_were_fetched_are_told_when_the_rings_have_moved_on(node: Node) -> None:
+def test_fetched_steps_outlast_the_ring_buffers(node: Node) -> None:
     record = node.attempt(1, state=ABORTED)
     record.elsewhere = [Step(1_000_005, 3, "s1", steps.PREPARED, {"term": 1, "slot": 9})]
     for number in range(traces.RING_EVENTS):
@@ -242,7 +242,7 @@ def test_steps_that_were_fetched_are_told_when_the_rings_have_moved_on(node: Nod
     assert [step.step for step in found] == [steps.BEGUN, steps.ANSWERED, steps.PREPARED]
 
 
-def test_a_repeated_message_cannot_grow_an_attempt_without_end(node: Node) -> None:
+def test_the_steps_of_one_attempt_are_bounded(node: Node) -> None:
     node.attempt(1, state=ACTIVE)
     for _ in range(3 * traces.STEPS_KEPT):
         node.trace.note_at_gateway(steps.SENT, txn_of(1), "s1", 3)

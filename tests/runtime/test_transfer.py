@@ -1,4 +1,4 @@
-"""Who hands its store to a replica that the log cannot help, and when."""
+"""Tests when a leader sends its store to a replica that cannot catch up from the log."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LAGGARD = 2
 
 
 class Group:
-    """The group of a leader, as far as a transfer needs it; its own first entry is not applied yet."""
+    """A fake group on a leader that has not yet applied its own first entry."""
 
     group, now, served_epoch = "s1", 0, 0
     flush: Callable[[], None]
@@ -40,14 +40,14 @@ class Group:
         self.sent.append((node, message))
 
 
-def test_a_leader_that_does_not_serve_yet_helps_whom_its_first_entry_may_wait_for() -> None:
+def test_a_leader_sends_its_store_to_a_laggard_before_it_serves() -> None:
     group = Group()
     Transfer(group, None, 0).tick()  # type: ignore[arg-type]
     assert [(node, type(each), each.data) for node, each in group.sent] == [(LAGGARD, Chunk, STORE)]
 
 
-def test_who_has_lost_its_store_gets_one_that_its_log_goes_on_from() -> None:
-    """The leader's own store trails what it has applied, and is written first."""
+def test_a_replica_that_lost_its_store_gets_one_that_connects_to_its_log() -> None:
+    """The leader's store lags behind its applied slot, so the leader flushes it first."""
     group = Group()
     group.log = SimpleNamespace(leads=True, epoch=3, laggards=list, lacks_store=False)
     group.store = SimpleNamespace(applied=5, copy=Group.store.copy)
@@ -68,16 +68,16 @@ def test_who_has_lost_its_store_gets_one_that_its_log_goes_on_from() -> None:
     assert not transfer.lacks_store(LAGGARD)
 
 
-def test_who_has_lost_its_store_asks_the_leader_and_takes_no_older_one_than_its_log_needs() -> None:
+def test_a_replica_that_lost_its_store_asks_the_leader_and_refuses_one_that_is_too_old() -> None:
     group = Group()
     group.leader, group.delivered_slot = 1, 0
     group.log = SimpleNamespace(leads=False, first_slot=9, laggards=list, lacks_store=True)
 
     def incoming(group: str) -> None:
-        raise AssertionError(f"{group} takes a store that its log does not go on from")
+        raise AssertionError(f"{group} accepted a store that does not connect to its log")
 
     stores = SimpleNamespace(incoming=incoming)
     transfer = Transfer(group, stores, 0)  # type: ignore[arg-type]
     transfer.tick()
     transfer.receive(1, Chunk(7, 3, 7, len(STORE), 0, STORE))
-    assert group.sent == [(1, AskStore(8)), (1, ChunkTaken(7, len(STORE)))]  # there is no need of the rest
+    assert group.sent == [(1, AskStore(8)), (1, ChunkTaken(7, len(STORE)))]  # the replica needs no further chunks

@@ -1,4 +1,4 @@
-"""The transport: who is connected, and what arrives, in which order, in which write."""
+"""Tests the transport's connections, and the order and batching of its messages."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_messages_arrive_in_order_and_a_turn_of_the_loop_is_one_write(play: Scen
     play(scene)
 
 
-def test_all_that_is_queued_leaves_in_one_write_and_clients_come_first(
+def test_queued_messages_leave_in_one_write_and_clients_come_first(
     play: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flushed: list[tuple[str, list[bytes]]] = []
@@ -91,7 +91,7 @@ def test_a_message_to_a_peer_that_is_not_connected_is_dropped(play: Scene) -> No
     play(scene)
 
 
-def test_a_lost_peer_is_told_once_and_found_again_after_its_restart(play: Scene) -> None:
+def test_a_lost_peer_is_reported_once_and_reconnects_after_its_restart(play: Scene) -> None:
     async def scene() -> None:
         async with running(2) as (n1, n2):
             for round_number in (1, 2):
@@ -153,7 +153,7 @@ def test_a_client_that_does_not_read_is_dropped_and_holds_up_nobody(play: Scene)
     play(scene)
 
 
-def test_closing_a_client_lets_out_what_was_sent_and_nothing_in(play: Scene) -> None:
+def test_closing_a_client_flushes_its_output_and_ignores_its_input(play: Scene) -> None:
     async def scene() -> None:
         async with running(1) as (n1,):
             writer = await enter(n1)
@@ -179,7 +179,7 @@ def test_founders_without_a_cluster_id_find_each_other(play: Scene) -> None:
     play(scene)
 
 
-def test_an_error_of_a_handler_is_not_taken_for_the_senders() -> None:
+def test_an_exception_in_a_handler_is_not_blamed_on_the_sender() -> None:
     seen: list[BaseException] = []
 
     async def scene() -> None:
@@ -199,7 +199,7 @@ def test_an_error_of_a_handler_is_not_taken_for_the_senders() -> None:
 
 
 @pytest.mark.parametrize("is_connected", [True, False])
-def test_a_node_that_was_removed_is_told_so_whenever_it_dials(play: Scene, is_connected: bool) -> None:
+def test_a_removed_node_learns_of_its_removal_whenever_it_dials(play: Scene, is_connected: bool) -> None:
     async def scene() -> None:
         told: list[str] = []
         async with running(3) as (n1, n2, n3):

@@ -1,4 +1,4 @@
-"""What strangers, impostors and broken peers send ends their connections and harms nothing else."""
+"""Bad input from strangers, impostors and broken peers closes their connections and harms nothing else."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from tests.runtime.scene import (
     Scene,
     enter,
     free_ports,
-    is_whole,
     messages,
     must_be_closed,
+    must_still_serve,
     refusal,
     requests,
     running,
@@ -43,7 +43,7 @@ from tests.runtime.scene import (
         (1, {}, "n1 is this node"),
     ],
 )
-def test_who_is_not_welcome_is_told_why_and_logged_once(
+def test_a_refused_peer_gets_the_reason_and_is_logged_once(
     play: Scene, number: int, changes: dict[str, Any], reason: str
 ) -> None:
     async def scene() -> None:
@@ -55,12 +55,12 @@ def test_who_is_not_welcome_is_told_why_and_logged_once(
             assert reason in n1.lines[0]
             assert not [secret for secret in SECRETS.values() if secret.decode() in n1.lines[0]]
             assert (n1.lost, n1.gone) == ([], [])
-            await is_whole(n1)
+            await must_still_serve(n1)
 
     play(scene)
 
 
-def test_a_node_under_anothers_address_is_not_spoken_to(play: Scene) -> None:
+def test_the_wrong_node_at_an_address_is_not_accepted(play: Scene) -> None:
     async def scene() -> None:
         ports = free_ports(2)
         n2 = Node(2, ports, {})
@@ -96,7 +96,7 @@ def test_garbage_from_strangers_closes_only_their_connections(play: Scene) -> No
                 await must_be_closed(reader)
                 writer.close()
             assert len(n1.lines) == throttled_log.LINES  # strangers must not fill the log
-            await is_whole(n1)
+            await must_still_serve(n1)
             assert n1.lost == []
 
     play(scene)
@@ -124,7 +124,7 @@ def test_a_bad_frame_of_a_client_closes_its_connection_and_what_follows_is_not_r
                 assert len(n1.lines) == 1
                 writer.close()
             assert [request for _, request in n1.asked] == ["good"] * len(BAD_FRAMES)
-            await is_whole(n1)
+            await must_still_serve(n1)
 
     play(scene)
 
@@ -138,7 +138,7 @@ def test_a_bad_frame_of_a_peer_closes_its_connection(play: Scene) -> None:
         writer.write(encode_frame(messages.encode([1])) + encode_frame(requests.encode("not for peers")))
         await n1.until(lambda: n1.lost == [2])
         assert n1.received == [(2, [1])]
-        await is_whole(n1)
+        await must_still_serve(n1)
         writer.close()
         await n1.transport.stop()
 

@@ -1,4 +1,4 @@
-"""The deterministic simulator. It watches the nodes' code from inside, where machine code would be closed to it."""
+"""The deterministic simulator (docs/architecture/9-tests.md). It wraps methods, so it needs the uncompiled nodes."""
 
 from nodes import compiled
 

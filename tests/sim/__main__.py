@@ -1,10 +1,12 @@
-"""`python -m tests.sim --seeds N [--first F] [--profile P]`: exit 1 when a seed fails.
-`python -m tests.sim --seed S [--profile P] [--without NUMBERS] [--trace]`: one run, perhaps without some of its events.
+"""Runs the simulator, and exits with 1 if a seed fails.
 
-Half of the seeds are fixed (0, 1, …, or from --first), half are fresh; each failing one is printed with the command
-that replays it; the first of each invariant is shrunk and its last steps are charted. At the end: how often each branch
-that matters was reached (coverage.py). Of ENOUGH seeds or more, over all profiles, one that was never reached is a
-failure, too.
+`python -m tests.sim --seeds N [--first F] [--profile P]` runs many seeds.
+`python -m tests.sim --seed S [--profile P] [--without NUMBERS] [--trace]` runs one, optionally without some events.
+
+Half of the seeds are fixed (0, 1, …) and half are random. With --first, all are fixed. Each failure is printed with the
+command that replays it. The first failure of each invariant is shrunk, and its last steps are charted. A table then
+shows how often each important branch was reached (coverage.py). With at least ENOUGH seeds and no --profile, a branch
+that was never reached also counts as a failure.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ def _replay(arguments: argparse.Namespace) -> int:
 
 
 def _explain_first(failed: list[Report], budget_s: float) -> None:
-    """The first one of each invariant, within the budget for all."""
+    """Explains the first failure of each invariant. They share the budget for shrinking."""
     first = {report.invariant: report for report in reversed(failed)}
     for report in first.values():
         print("\n" + explain(report, budget_s / len(first)), flush=True)
@@ -64,12 +66,14 @@ def _explain_first(failed: list[Report], budget_s: float) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim")
     parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--seed", type=int, help="replay this one")
-    parser.add_argument("--first", type=int, help="fixed seeds from here on, none fresh")
+    parser.add_argument("--seed", type=int, help="replay this seed")
+    parser.add_argument("--first", type=int, help="run only fixed seeds, starting with this one")
     parser.add_argument("--profile", choices=sorted(PROFILES), default="")
-    parser.add_argument("--without", type=numbers_of, default=frozenset(), metavar="3,7.1-7.4", help="leave these out")
-    parser.add_argument("--trace", action="store_true", help="with --seed: a chart of the whole run")
-    parser.add_argument("--shrink", type=float, default=BUDGET_S, metavar="SECONDS", help="of CPU time; 0: do not")
+    parser.add_argument("--without", type=numbers_of, default=frozenset(), metavar="3,7.1-7.4", help="events to skip")
+    parser.add_argument("--trace", action="store_true", help="with --seed: chart the whole run")
+    parser.add_argument(
+        "--shrink", type=float, default=BUDGET_S, metavar="SECONDS", help="CPU time to shrink; 0 is off"
+    )
     arguments = parser.parse_args()
     if arguments.seed is not None:
         return _replay(arguments)

@@ -1,7 +1,7 @@
-"""The ages of transactions beside the time of the simulator, which none of them knows.
+"""Checks the ages of transactions against the simulator's time, which the nodes cannot see.
 
-*Invariant checked* (nodes/core/txn/ages.py): a transaction that begins after the begin of another one was answered
-never wins a lock from it, neither from the one that holds it nor from the one that waits for it.
+*Invariant checked* (nodes/core/txn/ages.py): if B begins after A's begin was answered, B never wins a lock from A,
+whether A holds that lock or waits for it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ AGES = "19 ages"
 
 
 class AgeWatch:
-    """When each transaction began, and when that was answered; times of the simulator."""
+    """Records in simulator time when each transaction began, and when its begin was answered."""
 
     def __init__(self) -> None:
         self.begun: dict[bytes, int] = {}
@@ -47,9 +47,9 @@ class AgeWatch:
         interactive.begin = watched  # type: ignore[method-assign]
 
     def on_won(self, group: str, winner: bytes, loser: bytes) -> None:
-        """A shard takes `winner` for the older one."""
+        """Checks a shard's decision that `winner` is the older transaction."""
         answered, begun = self._answered.get(loser), self.begun.get(winner)
         if answered is not None and begun is not None:
             count("older one met an interactive transaction at a lock")
-            words = f"{group}: {winner.hex()} wins a lock from {loser.hex()}, and began {begun - answered} us later"
+            words = f"{group}: {winner.hex()} won a lock from {loser.hex()} but began {begun - answered} us later"
             demand(begun <= answered, AGES, words)

@@ -1,4 +1,4 @@
-"""What is counted (coverage.py), by what it is about, in the order of the table."""
+"""The coverage categories (coverage.py), grouped by topic in the order of the printed table."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ DISK = (
     "replica stopped by a lost engine",
     "process ended by a lost engine",
 )
-CHECKS = (  # what the checks themselves met: named where they do
+CHECKS = (  # the checks count these situations themselves
     "locks held until the entry is applied",
     "lost, and told to whom and where",
     "written beside a prefix that is locked",

@@ -1,9 +1,9 @@
-"""A run as a message chart: time on the left, a column for each node, an arrow for each message, and words.
+"""Draws a run as a message chart, with the time on the left, a column per node and an arrow per message.
 
-    │ up   ┆ paused   (blank) down    ──> came   ──x lost
-    > a client asks   < is told   L leads   l leads no longer   s synced   X crashed   ^ started
+    │ up   ┆ paused   (blank) down    ──> delivered   ──x lost
+    > request   < answer   L leads   l stops leading   s synced   X crashed   ^ started
 
-Heartbeats are counted, not shown one by one. *Invariants*: no line is wider than WIDTH.
+Heartbeats are only counted. No line is wider than WIDTH.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from tests.sim.timeline import SECOND
 
 WIDTH = 160
 LAST = 60
-COLUMN = 9  # between two nodes
-EVERY = 15  # lines at least between two counts of heartbeats
-REST_S = 0.3  # but when nothing else comes for so long, they are told at once
+COLUMN = 9  # characters between two nodes
+EVERY = 15  # the minimum number of lines between two heartbeat summaries
+REST_S = 0.3  # after a gap of this length, the summary is printed earlier
 LEGEND = __doc__.splitlines()[2:4]
 _LANES = {UP: "│", PAUSED: "┆", DOWN: " "}
 
 
 def chart(steps: Iterable[Step], last: int = 0) -> list[str]:
-    """Lines; the last so many steps, 0: all."""
+    """Returns the legend and the `last` lines of the chart, or all lines if `last` is 0."""
     lines = list(_lines(steps))
     if last:
         lines = lines[-last:]
@@ -61,7 +61,7 @@ def _line(at: int, drawing: str, group: str, words: str) -> str:
 
 
 def _words(step: Step) -> str:
-    """What went wrong comes first, lest it be cut off."""
+    """Puts the marks first, so that truncating the line does not remove them."""
     return f"({', '.join(step.marks)}) {step.words}" if step.marks else step.words
 
 
@@ -84,7 +84,7 @@ def _draw_arrow(cells: list[str], begin: int, end: int, lost: bool) -> None:
 
 
 class _Heartbeats:
-    """Those that have not been told yet."""
+    """Collects the heartbeats since the last summary."""
 
     def __init__(self) -> None:
         self._clear()
@@ -105,8 +105,8 @@ class _Heartbeats:
             self._from[step.node, step.group] += 1
 
     def line(self, after: int) -> str:
-        """Told after what happened at `after`, although some may have come before."""
-        assert self._last is not None, "there are some"
+        """Returns the summary, dated no earlier than `after` even if some heartbeats came before that."""
+        assert self._last is not None, "there are no heartbeats to summarize"
         leaders: dict[int, list[str]] = {}
         for node, group in sorted(self._from):
             leaders.setdefault(node, []).append(group)

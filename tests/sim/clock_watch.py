@@ -1,9 +1,8 @@
-"""The oracle's values beside the clocks of all nodes, however these run, jump and go back.
+"""Checks the oracle's timestamps against the nodes' clocks, which may drift and jump in both directions.
 
-*Invariants checked*: a value is ahead of what a majority of clocks have ever shown, and of half of the
-time since, by no more than a reservation, and a little for each leader, who begins where the reservation of the one
-before ends.
-
+*Invariant checked*: a timestamp is at most one reservation ahead of the reference time, plus a small margin for each
+leader, because a new leader starts where the previous reservation ends. The reference is the highest time that a
+majority of clocks has ever shown, plus half of the time elapsed since.
 See docs/architecture/6-two-phase-commit.md.
 """
 
@@ -24,13 +23,13 @@ CLOCKS = "14 oracle beside the clocks"
 
 
 class ClockWatch:
-    """`look` before a clock is changed and whenever a value is given; `leaderships` of the oracle's group."""
+    """Call `look` before a clock changes and for each timestamp. `leaderships` counts the oracle's leaders."""
 
     def __init__(self) -> None:
         self.leaderships = 0
-        self._shown: dict[int, float] = {}  # the most that each clock has shown, and half of the time since
+        self._shown: dict[int, float] = {}  # each clock's highest reading, plus half of the time since
         self._looked_at = 0
-        self._majority = 0.0  # the most that a majority of the oracle's voters has ever shown
+        self._majority = 0.0  # the highest time that a majority of the oracle's voters has shown
 
     def look(self, cluster: Cluster) -> None:
         now = cluster.timeline.now
@@ -47,7 +46,5 @@ class ClockWatch:
     def on_given(self, cluster: Cluster, ts: int) -> None:
         self.look(cluster)
         most = int(self._majority) + RESERVATION_MS + COUNTED_MS * (self.leaderships + 2)
-        words = (
-            f"{ts} is given, {(ts - at_ms(int(self._majority))) >> 16} ms ahead of what a majority of clocks have shown"
-        )
+        words = f"{ts} was issued {(ts - at_ms(int(self._majority))) >> 16} ms ahead of the majority of clocks"
         demand(ts <= at_ms(most), CLOCKS, words)

@@ -1,10 +1,10 @@
-"""Three nodes with the real driver in a counterfeit world: life, death, pause, and what hangs the checks on them.
+"""Runs three nodes with the real driver in a simulated world, and starts, crashes and pauses them.
 
-A process dies alone or with its machine, of a failed call to its disk, or of a store that is lost under it. Who finds
-its journal damaged, or no room to start in, stays down until that is mended.
+A process can crash alone or with its machine. It also exits after a failed disk call or the loss of a store. A node
+with a damaged journal or a full disk stays down until that is repaired.
 
-*Invariants*: after a crash what was synced remains, and of the rest what the disk and the stores leave. A paused node
-gets no turn and no tick, then everything at once. One rng decides everything, so a seed is a history.
+*Invariants*: synced data survives a crash, and the disk and the stores decide what else does. A paused node gets no
+events or ticks, and then gets its whole backlog at once. The seed determines the entire history.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _quiet.propagate = False
 
 
 class Life:
-    """One life of a node, from start to crash."""
+    """One process of a node, from its start to its crash."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
@@ -60,7 +60,7 @@ class Life:
         self.driver: Driver | None = None
         self.network: SimNetwork | None = None
         self._backlog: list[Callable[[], None]] = []
-        self._steps, self._ticket = 1, -1  # how many ticks come next, and the journal's ticket after the last
+        self._steps, self._ticket = 1, -1  # ticks in the next wake-up; the journal's ticket after the last one
 
     def do(self, then: Callable[[], None]) -> None:
         if self.is_over:
@@ -72,7 +72,7 @@ class Life:
             then()
         except Violation:
             raise
-        except Exception as error:  # the node ends at what it did not foresee, or when there is no room for a new table
+        except Exception as error:  # a node exits on an unexpected error, or without disk space for a new table
             if not self.node.stores.lost and not isinstance(error, StoreBlocked):
                 raise
             count("process ended by a lost engine")
@@ -82,10 +82,10 @@ class Life:
         self.node.cluster.timeline.at(delay, lambda: self.do(then))
 
     def tick(self) -> None:
-        """Ticks are lost while it is paused: a stopped process's timer fires once. See nodes/runtime/ticker.py."""
+        """Drops the ticks during a pause, as the timer of a stopped process does (nodes/runtime/ticker.py)."""
         if self.is_over:
             return
-        assert self.node.journal is not None, "a life that ticks has a journal"
+        assert self.node.journal is not None, "a running node has a journal"
         for _ in range(self._steps if not self.is_paused else 0):
             self.do(self._tick)
         before, self._ticket = self._ticket, self.node.journal.ticket
@@ -94,9 +94,9 @@ class Life:
         self.node.cluster.timeline.at(TICK_MS * MS * self.node.tick_factor * self._steps, self.tick)
 
     def _tick(self) -> None:
-        assert self.driver is not None, "a life that ticks has a driver"
+        assert self.driver is not None, "a running node has a driver"
         if self.driver.now % DISK_TICKS == 0:
-            assert self.node.journal is not None, "a life that ticks has a journal"
+            assert self.node.journal is not None, "a running node has a journal"
             self.driver.disk.look("little is free" if self.node.disk.free < LOW_BYTES else self.node.journal.trouble)
         self.driver.tick()
 
@@ -108,7 +108,7 @@ class Life:
 
 
 class SimNode:
-    """What outlives a crash: disk, engines, clock, the number of the last boot."""
+    """The parts of a node that survive a crash: its disk, stores, clock and boot number."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.cluster = cluster
@@ -119,13 +119,13 @@ class SimNode:
         self.ledger = Ledger()
         self.stores = SimStores(self.rng, lambda: self.disk.room > 0)
         self.boot = 0
-        self.tick_factor = 1  # its timer is late by this: what rests on time alone comes too late here
+        self.tick_factor = 1  # slows the timer by this factor, to expose code that relies on time alone
         self.life: Life | None = None
         self.journal: SimJournal | None = None
 
     def start(self) -> None:
-        """It stays down when its disk does not let it start."""
-        assert self.life is None, "it runs already"
+        """Starts a process. The node stays down if its disk prevents that."""
+        assert self.life is None, "the node is already running"
         self.rng.seed(f"{self.cluster.seed} {self.number} {self.cluster.timeline.now}")
         life = Life(self)
         try:
@@ -144,10 +144,10 @@ class SimNode:
             self.cluster.start_later(self, 0.1)
             return
         self.disk.dies_in = -1
-        demand(not self.disk.is_damaged, "7 durable journal", f"n{self.number} starts and does not see the damage")
+        demand(not self.disk.is_damaged, "7 durable journal", f"n{self.number} started without noticing the damage")
         try:
             self._open(life, journal, read_records(found))
-        except StoreBlocked:  # no room for the store that takes the place of a damaged one
+        except StoreBlocked:  # there is no room to replace a damaged store
             self.crash(power=False)
             self._wait_for_room()
 
@@ -186,7 +186,7 @@ class SimNode:
         life.later(self.rng.randint(0, TICK_MS * MS), life.tick)
 
     def crash(self, power: bool) -> None:
-        """The process ends, with its machine (`power`) or alone."""
+        """Ends the process. With `power`, the machine loses power too."""
         if self.life is None:
             return
         assert self.journal is not None, "a running node has a journal"
@@ -199,7 +199,7 @@ class SimNode:
 
 
 class Cluster:
-    """`on_start(life)` is called for each new life, before anything happens in it."""
+    """A simulated cluster. It calls `on_start` for each new process before that process handles any event."""
 
     def __init__(
         self,
@@ -228,25 +228,25 @@ class Cluster:
         for node in self.nodes.values():
             node.start()
 
-    # -- the network's and the disks' doings
+    # -- callbacks from the network and the disks
 
     def note(self, what: bytes, node: int, data: bytes) -> None:
         self.trace.update(b"%s %d %d " % (what, self.timeline.now, node))
         self.trace.update(data)
 
     def on_roster(self, life: Life, roster: Roster) -> None:
-        """A node has heard who joined and who is gone. If it is gone itself, it ends."""
+        """Shuts a node down for good when it learns that it was removed."""
         if life.node.number in roster.gone:
             life.later(0, lambda: self.bury(life.node.number))
 
     def add(self, number: int) -> None:
-        """A node that was no founder starts, and waits to be let in."""
+        """Starts a new node, which waits to be added to the cluster."""
         self.nodes[number] = SimNode(self, number)
         self.say("is new", number, "^")
         self.nodes[number].start()
 
     def here(self) -> list[int]:
-        """The nodes that are there for clients: not those that are gone for good, nor those that are not let in yet."""
+        """Returns the nodes that clients may use, which excludes buried nodes and those that have not joined yet."""
         return [number for number, node in self.nodes.items() if number not in self.buried and self._is_in(node)]
 
     def _is_in(self, node: SimNode) -> bool:
@@ -257,12 +257,12 @@ class Cluster:
         return list(place(len(NODES), self.founding.shards, len(NODES)))
 
     def bury(self, number: int) -> None:
-        """The node is gone for good, with all that it had."""
+        """Takes the node and its data away for good."""
         self.crash(number)
         self.buried.add(number)
 
     def say(self, words: str, node: int = 0, sign: str = "*") -> None:
-        """For the chart; see `Step` in record.py."""
+        """Adds a line to the chart (see `Step` in record.py)."""
         if self.recorder is not None:
             self.recorder.say(words, node, sign)
 
@@ -271,7 +271,7 @@ class Cluster:
             self.recorder.syncs(node, batch)
 
     def post(self, delay: int, sender: int, peer: int, data: bytes, mark: str = "") -> None:
-        """A frame on its way; `mark` says what is wrong with this copy."""
+        """Schedules the delivery of a frame. `mark` labels this copy in the chart."""
         sent = self.timeline.now
         self.timeline.at(delay, lambda: self._deliver(sender, peer, data, sent, mark))
 
@@ -294,20 +294,20 @@ class Cluster:
         heeded = life.network.known.heeded
         life.do(lambda: driver.receive(sender, heeded(sender, b"i%d" % sender, peers.decode(data))))
 
-    # -- life and death
+    # -- starts, crashes and pauses
 
     def chance(self, number: int) -> random.Random:
-        """What is drawn for a node now is the same whatever was drawn before (schedule.py)."""
+        """Returns a generator that depends only on the seed, the node and the time (see schedule.py)."""
         return random.Random(f"{self.seed} {number} {self.timeline.now}")
 
     def crash(self, number: int, power: bool | None = None) -> None:
-        """`power`: the machine loses it; None: perhaps."""
+        """Crashes a node. `power` says whether its machine loses power, and None decides that at random."""
         if self.nodes[number].life is None:
             return
         rng = self.chance(number)
         if power is None:
             power = rng.random() < 0.6
-        self.say("crashes, its power lost" if power else "crashes", number, "X")
+        self.say("crashes and loses power" if power else "crashes", number, "X")
         self.note(b"crash", number, b"")
         self.nodes[number].crash(power)
         for other, node in self.nodes.items():
@@ -320,7 +320,7 @@ class Cluster:
         life.later(delay, lambda: driver.on_peer_lost(peer))
 
     def crash_soon(self, number: int) -> None:
-        """Not inside a turn: the turn's own sends leave first, or do not."""
+        """Schedules a crash after the current turn. The turn's messages may or may not be sent first."""
         life, rng = self.nodes[number].life, self.chance(number)
         down_for = int(rng.uniform(0.05, self.weather.down_for) * SECOND)
 
@@ -332,7 +332,7 @@ class Cluster:
         self.timeline.at(rng.choice((0, 0, 1000, rng.randint(0, 30 * MS))), crash)
 
     def end(self, life: Life, words: str) -> None:
-        """The process ends by itself."""
+        """Lets the process exit by itself, and restarts it later."""
         number = life.node.number
         self.say(f"ends: {words}", number, "X")
         if not life.is_over:
@@ -356,7 +356,7 @@ class Cluster:
             self.timeline.at(how_long, life.wake_up)
 
     def driver(self, number: int) -> Driver | None:
-        """None while the node is down, or not yet a member."""
+        """Returns the node's driver, or None while the node is down."""
         life = self.nodes[number].life
         return None if life is None else life.driver
 
@@ -364,7 +364,7 @@ class Cluster:
         return [driver for driver in map(self.driver, self.nodes) if driver is not None]
 
     def lost(self) -> set[tuple[int, str]]:
-        """Stores that were lost or damaged under a node that lives."""
+        """Returns (node, group) for each store that is lost or damaged."""
         return {
             (number, group)
             for number, node in self.nodes.items()

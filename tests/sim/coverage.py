@@ -1,9 +1,7 @@
-"""How often each branch that matters was reached: a simulator that never gets somewhere proves nothing about it.
+"""Counts how often each important branch is reached, because the simulator proves nothing about the others.
 
-Methods of the code under test are wrapped from outside while a run is under way, and what they see is counted; what
-the counterfeit disk and stores do they count themselves.
-`CATEGORIES` (categories.py) names everything that is counted: one that stays at 0 over a few hundred seeds is a
-failure.
+During a run, probes wrap methods of the code under test. The simulated disk and stores count their own events.
+`CATEGORIES` (categories.py) lists all counters. One that stays at 0 over a few hundred seeds is a failure.
 """
 
 from __future__ import annotations
@@ -56,12 +54,12 @@ from nodes.runtime.messages import Anew, GatewayTells, decode_record
 from tests.sim.categories import CATEGORIES
 
 counted: Counter[str] = Counter()
-"""Of the run under way, or of the last one."""
+"""The counts of the current or the last run."""
 
 
 def count(category: str) -> None:
-    """Said by the counterfeit world, of what it does, and by a check, of what it met."""
-    assert category in CATEGORIES, "what is counted is named"
+    """Counts an event of the simulated world, or a situation that a check has seen."""
+    assert category in CATEGORIES, "the category is missing from CATEGORIES"
     counted[category] += 1
 
 
@@ -74,13 +72,13 @@ _wrapped: dict[tuple[type, str], Any] = {}
 
 
 def _register(owner: type, method: str, outer: Any) -> None:
-    assert (owner, method) not in _wrapped, "one probe for each method"
+    assert (owner, method) not in _wrapped, "the method already has a probe"
     _wrapped[owner, method] = outer
 
 
 @contextmanager
 def counting() -> Iterator[Counter[str]]:
-    """What is reached within is counted from 0 on; outside, the code under test is as it is."""
+    """Resets the counts and installs the probes for the duration of the block."""
     inner = {(owner, method): owner.__dict__[method] for owner, method in _wrapped}
     counted.clear()
     for (owner, method), outer in _wrapped.items():
@@ -93,7 +91,7 @@ def counting() -> Iterator[Counter[str]]:
 
 
 def _before(owner: type, method: str) -> Callable[[Probe], Probe]:
-    """`probe(self, *arguments)` gives the categories that this call falls into."""
+    """Registers `probe(self, *arguments)`, which runs before the method and yields the call's categories."""
 
     def wrap(probe: Probe) -> Probe:
         inner = getattr(owner, method)
@@ -110,7 +108,7 @@ def _before(owner: type, method: str) -> Callable[[Probe], Probe]:
 
 
 def _after(owner: type, method: str) -> Callable[[Probe], Probe]:
-    """`probe(self, result, *arguments)` gives the categories that this call fell into."""
+    """Registers `probe(self, result, *arguments)`, which runs after the method and yields the call's categories."""
 
     def wrap(probe: Probe) -> Probe:
         inner = getattr(owner, method)
@@ -371,7 +369,7 @@ def _answers(self: Reader, message: Any, rows: Any, error: BaseException | None)
 
 
 def table(total: Counter[str]) -> list[str]:
-    """Lines: how often each category was reached, what was not reached first."""
+    """Returns a line with the count of each category. Unreached categories come first."""
     ordered = sorted(CATEGORIES, key=lambda name: (total[name] > 0, CATEGORIES.index(name)))
     return [f"{total[name]:8}  {name}" for name in ordered]
 

@@ -1,7 +1,8 @@
-"""What clients were told of lists, registers and sets, for the checker of histories of the product: it looks at no log
-and no timestamp, so it is the twin of history.py.
+"""Feeds the clients' results on lists, registers and sets to the product's history checker.
 
-*Invariant checked*: it finds no anomaly (monitoring/selfcheck/checker).
+The checker uses neither logs nor timestamps, so it is an independent counterpart to history.py.
+
+*Invariant checked*: the checker finds no anomaly (monitoring/selfcheck/checker).
 """
 
 from __future__ import annotations
@@ -36,8 +37,10 @@ def check(operations: list[Operation]) -> None:
 
 
 def transaction(operation: Operation) -> history.Transaction:
-    """Each is of a client of its own: who asks in a run asks once. Who reads the past may stand before what was told
-    when it asked."""
+    """Converts an operation, which counts as its own client.
+
+    A read of the past begins at time 0, because it may be ordered before transactions that were already acknowledged.
+    """
     steps = [step for number, _ in enumerate(operation.steps) for step in _operations(operation, number)]
     name, begun_at = operation.number, 0 if operation.reads_the_past else operation.begun_at
     return history.Transaction(name, name, steps, outcome_of(operation), begun_at, operation.told_at)

@@ -1,14 +1,12 @@
-"""The counterfeit disk of one node: files in memory, on which the journal's own code works (nodes/storage/journal.py).
+"""A node's simulated disk: files in memory, used by the real journal code (nodes/storage/journal.py).
 
-Of each file there is what the kernel shows, what the disk holds, and the writes between the two; of the directory, the
-names that the kernel shows and those that the disk holds. When only the process dies, the next one finds what the
-kernel shows. When the power goes, any part of the writes between is lost, even out of their middle, new names may be
-gone and removed ones back. A sync that fails drops what it could not write, while the kernel goes on showing it, and
-the next sync succeeds without it.
+Each file has the content that the kernel shows, the content on the disk, and the unsynced writes between them. The
+directory has both views too. After a process crash, the next process sees the kernel's view. A power loss may drop any
+part of the unsynced writes, even from their middle, and may lose new names or bring removed ones back. A failed sync
+drops the data that it could not write. The kernel still shows that data, and the next sync succeeds without it.
 
-*Invariants*: what a sync confirmed is there after any crash, but for a bit that was flipped on purpose, of which the
-journal must tell. After a call that failed, the process makes no other that changes anything, unless all that was wrong
-is that there was no room for a write.
+*Invariants*: synced data survives any crash, except for deliberate bit flips, which the journal must report. After a
+failed call the process changes nothing more on the disk, unless the failure was a write that ran out of space.
 """
 
 from __future__ import annotations
@@ -25,17 +23,19 @@ from tests.sim.truth import Violation
 
 PLENTY = 1 << 40
 
-# How much of what was not synced survives: nothing, everything, all up to some byte, any pieces.
+# The unsynced data that survives a power loss: nothing, everything, a prefix, or random pieces.
 LOSSES = ("nothing", "everything", "prefix", "prefix", "pieces", "pieces")
 
 
 class Died(BaseException):
-    """The process, or the machine, is gone in the middle of a call."""
+    """The process or its machine died in the middle of a call."""
 
 
 class SimFile:
-    """`shown` by the kernel, `held` by the disk; `between` are writes (offset, bytes) and cuts (size, None) that are in
-    the one only."""
+    """A file as `shown` by the kernel and as `held` by the disk.
+
+    `between` lists the unsynced writes as (offset, bytes) and the unsynced truncations as (size, None).
+    """
 
     def __init__(self, content: bytes = b"") -> None:
         self.shown = bytearray(content)
@@ -51,20 +51,20 @@ class SimFile:
         self.between.append((size, None))
 
     def sync(self) -> None:
-        """Of what an earlier one could not write the kernel knows nothing any more."""
+        """Writes the pending changes. Changes that an earlier sync dropped are not retried."""
         for change in self.between:
             self._hold(*change)
         self.between.clear()
 
     def misses(self) -> bool:
-        """Does the kernel show what no later sync would bring to the disk?"""
+        """Returns whether the kernel shows data that no later sync would write."""
         whole = SimFile(self.held)
         for change in self.between:
             whole._hold(*change)
         return whole.held != self.shown
 
     def lose(self, rng: random.Random, how: str) -> None:
-        """The disk gets a part of what is between; the rest is forgotten. What is shown stays."""
+        """Writes some of the pending changes and drops the rest. The kernel's view stays the same."""
         pieces = _pieces(self.between, rng.choice((1, 8, 64, 512, 1 << 20)))
         last = rng.randint(0, len(pieces)) if how == "prefix" else len(pieces)
         for number, change in enumerate(pieces):
@@ -85,7 +85,7 @@ def _put(content: bytearray, offset: int, data: bytes) -> None:
 
 
 def _pieces(between: list[tuple[int, bytes | None]], size: int) -> list[tuple[int, bytes | None]]:
-    """Each a thing that reaches the disk as a whole or not at all; the zeros behind a batch are one."""
+    """Splits writes into pieces that reach the disk atomically. The zeros after a batch form one piece."""
     found: list[tuple[int, bytes | None]] = []
     for offset, data in between:
         if data is None:
@@ -99,12 +99,14 @@ def _pieces(between: list[tuple[int, bytes | None]], size: int) -> list[tuple[in
 
 
 class SimDisk(Files):
-    """`Files` of the journal; it outlives the node's lives. The faults set what is to go wrong.
+    """Implements the journal's `Files` and survives restarts. These attributes inject faults:
 
-    `fails`: the next "write" or "sync" does; `room`: so many bytes the files may grow by; `dies_in`: so many calls
-    from now, this one is the process's last; `start_dies_in`: the same for the next process; `sluggish`: microseconds,
-    at most, that a sync takes; `aim`: the power goes while the next "batch" is written, or the next "large" one, or the
-    next that begins a "segment", or that also lets old ones go ("release").
+    - `fails`: the next "write" or "sync" fails.
+    - `room`: the files may grow by this many bytes.
+    - `dies_in`: the process dies after this many more calls. `start_dies_in` does the same for the next process.
+    - `sluggish`: a sync takes up to this many microseconds.
+    - `aim`: the power fails during the next "batch", the next "large" batch, the next that begins a "segment", or
+      the next that also deletes old segments ("release").
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -114,7 +116,7 @@ class SimDisk(Files):
         self.sluggish = 0
         self.dies_in = self.start_dies_in = -1
         self.aim = ""
-        self.is_hit = False  # it was aimed at, and the power goes before the sync under way returns
+        self.is_hit = False  # the batch matched `aim`, so the power fails before its sync returns
         self.flipped: list[tuple[SimFile, int, int]] = []  # file, byte, bit
         self.missing: dict[str, SimFile] = {}  # segments
         self._rng = rng
@@ -127,11 +129,11 @@ class SimDisk(Files):
     # -- Files
 
     def start(self, run: Callable[[], None]) -> threading.Thread:
-        """None is: the timeline does what the thread would (SimJournal)."""
+        """Returns a thread that never starts, because SimJournal does its work on the timeline."""
         return threading.Thread(target=run)
 
     def lock(self, directory: Path) -> int:
-        """A new process."""
+        """Resets the state for a new process."""
         self._open.clear()
         self._failed = ""
         self.dies_in, self.start_dies_in = self.start_dies_in, -1
@@ -184,7 +186,7 @@ class SimDisk(Files):
         if self.fails == "sync":
             count("sync failed")
             file.lose(self._rng, "pieces")
-            self._fail(errno.ENOSPC, "sync")  # which some file systems notice only then
+            self._fail(errno.ENOSPC, "sync")  # some file systems report a full disk only at the sync
         file.sync()
 
     def sync_file(self, fd: int) -> None:
@@ -202,7 +204,9 @@ class SimDisk(Files):
 
     def _change(self, what: str) -> None:
         if self._failed:
-            raise Violation("2 nothing is written after a failure", f"{what}, although {self._failed} had failed")
+            raise Violation(
+                "2 nothing is written after a failure", f"{what} was called after {self._failed} had failed"
+            )
         if self.dies_in == 0:
             raise Died(what)
         self.dies_in -= 1
@@ -210,16 +214,16 @@ class SimDisk(Files):
     def _fail(self, number: int, what: str, is_final: bool = True) -> None:
         self.fails = ""
         self._failed = what if is_final else ""
-        raise OSError(number, f"counterfeit failure of {what}")
+        raise OSError(number, f"simulated failure of {what}")
 
-    # -- what the simulator asks and does
+    # -- the simulator's interface
 
     def is_synced(self) -> bool:
-        """Nothing that the process wrote is only in the kernel."""
+        """Returns whether everything that the process wrote is on the disk."""
         return not self._failed and self._held == self._shown and not any(file.between for file in self._shown.values())
 
     def copy(self) -> SimDisk:
-        """What a new process would find now."""
+        """Returns a disk with the content that a new process would see now."""
         disk = SimDisk(random.Random(0))
         disk._shown = {name: SimFile(file.shown) for name, file in self._shown.items()}
         disk._held = dict(disk._shown)
@@ -249,7 +253,7 @@ class SimDisk(Files):
     def _tear(self, file: SimFile, how: str) -> None:
         before, wanted = file.held.rstrip(b"\0"), file.shown.rstrip(b"\0")
         start = file.between[0][0]
-        is_new = not any(file.held[start:])  # else what was written there before is written anew
+        is_new = not any(file.held[start:])  # otherwise the write overwrites earlier data
         file.lose(self._rng, how)
         found = file.held.rstrip(b"\0")
         count(f"unsynced write {'lost' if found == before else 'kept' if found == wanted else 'torn'}")
@@ -258,13 +262,13 @@ class SimDisk(Files):
             _flip(file, self._rng.randrange(start, len(found)), self._rng.randrange(8))
 
     def flip(self, name: str, position: int) -> None:
-        """At rest; `restore` takes it back."""
+        """Flips a bit while the node is down. `restore` undoes it."""
         file, bit = self._shown[name], self._rng.randrange(8)
         _flip(file, position, bit)
         self.flipped.append((file, position, bit))
 
     def take_away(self, name: str) -> None:
-        """At rest; `restore` brings it back."""
+        """Removes a file while the node is down. `restore` brings it back."""
         self.missing[name] = self._shown.pop(name)
         self._held.pop(name, None)
 

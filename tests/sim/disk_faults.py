@@ -1,7 +1,7 @@
-"""What goes wrong with disks and stores: the profile "disk" (faults.py).
+"""Injects the disk and store faults of the profile "disk" (faults.py).
 
-At most one node at a time has a damaged journal, and it keeps its disk: `stop` mends it, for nothing replaces a node
-here. What may befall several at once (lost power, a full disk, a failed sync) leaves them what was synced.
+At most one node at a time has a damaged journal. This profile replaces no nodes, so `stop` repairs the journal. Faults
+that can hit several nodes at once (power loss, a full disk, a failed sync) preserve synced data.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.sim.timeline import SECOND
 
 
 class DiskFaults:
-    """A part of `Faults`."""
+    """A mixin for `Faults`."""
 
     cluster: Cluster
     rng: random.Random
@@ -37,11 +37,11 @@ class DiskFaults:
         return [self.cluster.nodes[number] for number in self.cluster.here()]
 
     def flip_bit(self) -> None:
-        """At rest, in what was synced. The node must not start until it is taken back."""
+        """Crashes a node and flips a synced bit. The node must refuse to start until the bit is restored."""
         self._damage_journal(lambda disk: draw_flip(disk, self.rng), lambda disk, place: disk.flip(*place))
 
     def lose_segment(self) -> None:
-        """As when a file system was repaired; somebody finds it later."""
+        """Removes a segment, as a file system repair might, and restores it later."""
         self._damage_journal(lambda disk: draw_segment(disk, self.rng), SimDisk.take_away)
 
     def _damage_journal(self, draw: Callable[[SimDisk], Any], damage: Callable[[SimDisk, Any], None]) -> None:
@@ -65,7 +65,7 @@ class DiskFaults:
         self._later(0.6, 3, mend)
 
     def fail_call(self) -> None:
-        """The next write or sync fails; what that lost may come to light only when the power goes, too."""
+        """Makes the next write or sync fail. The lost data may only become visible after a power loss."""
         node = self._node()
         node.disk.fails = self.rng.choice(("write", "sync", "sync"))
         self.cluster.say(f"the next {node.disk.fails} will fail", node.number)
@@ -80,22 +80,22 @@ class DiskFaults:
             self._start_later(node, 0.01, 1)
 
     def power_off(self) -> None:
-        """Of one node or of all; the first starts may be cut short, too."""
+        """Cuts the power of one node or of all nodes. The next start may crash too."""
         for node in self._nodes() if self.rng.random() < 0.4 else [self._node()]:
             self._power_off(node)
             if self.rng.random() < 0.4:
                 node.disk.start_dies_in = self.rng.randint(0, 5)
 
     def cut_power(self) -> None:
-        """In the middle of a write; soon again, for what one start makes of it the next one must read."""
+        """Cuts the power during a write and soon again, because each start must be able to read what the last left."""
         node = self._node()
         node.disk.aim = self.rng.choice(("batch", "large", "large", "segment", "release", "release"))
-        self.cluster.say(f"power will go at the next {node.disk.aim}", node.number)
+        self.cluster.say(f"the power will fail at the next {node.disk.aim}", node.number)
         for _ in range(self.rng.randint(0, 3)):
             self._later(0.3, 3, lambda: self._power_off(node))
 
     def fill_disk(self) -> None:
-        """First it runs low, then little or nothing is left, then there is room again."""
+        """Lets a disk run low, then fill up, and then have room again."""
         node = self._node()
         node.disk.free = self.rng.randrange(LOW_BYTES)
         self.cluster.say("its disk runs low", node.number)
@@ -114,13 +114,13 @@ class DiskFaults:
         self._later(0.5, 4, node.disk.be_quick)
 
     def lose_engine(self) -> None:
-        """Just when it has something to lose."""
+        """Sends requests first, so that the store has unsynced commits to lose."""
         for _ in range(6):
             self._ask_later(0, 0.3, lambda: (self._any(), []))
         self._later(0.1, 0.6, self._lose_engine)
 
     def _lose_engine(self) -> None:
-        """Of a replica that serves, or that does not: then it may not be told."""
+        """Reverts a running replica's store. A leader gets an error, but a shard's follower may not notice."""
         node = self._node()
         driver = node.life.driver if node.life is not None else None
         if driver is None or self.is_over:
@@ -130,18 +130,21 @@ class DiskFaults:
         if not groups:
             return
         group = self.rng.choice(groups)
-        # A coordinator would notice with its next batch only, and may serve before: SQLite does not do that to anybody.
+        # A coordinator would serve old data until its next batch, so it always gets an error, as SQLite would give.
         is_told = bool(group.log.leads) or group.group[0] == "c" or self.rng.random() < 0.3
         if not node.stores.lose(group.group, is_told):
             return
-        how = "is told of it" if is_told else "does not notice"
+        how = "gets an error" if is_told else "does not notice"
         self.cluster.say(f"the store of {group.group} falls back, its replica {how}", node.number)
         self._later(1, 5, lambda: self._restart(node))
-        if not is_told and self.rng.random() < 0.8:  # whoever is to lead must see it, at the latest, by then
+        if not is_told and self.rng.random() < 0.8:  # the replica must notice before it leads
             self._give(group.group, node)
 
     def damage_store(self) -> None:
-        """Of each group at most one in a run, for what only one store has cannot come from another. Nobody helps."""
+        """Damages a store, which the cluster must repair by itself.
+
+        Each group is hit at most once in a run, because data that only one store holds cannot be recovered.
+        """
         node = self._node()
         groups = sorted({*node.stores.durable} - self._damaged)
         if groups and node.stores.damage(group := self.rng.choice(groups)):
@@ -151,7 +154,7 @@ class DiskFaults:
                 self._ask_later(0, 0.5, lambda: (node.number, []))
 
     def _give(self, group: str, heir: SimNode) -> None:
-        """The leader of the group gives it to that node, which is asked much meanwhile."""
+        """Hands the group over to `heir`, and sends that node many requests meanwhile."""
         code = ids.group_code(group)
         for driver in self.cluster.drivers():
             replica = driver.groups.get(code)
@@ -162,7 +165,7 @@ class DiskFaults:
             self._ask_later(0, 0.5, lambda: (heir.number, []))
 
     def _restart(self, node: SimNode) -> None:
-        """Somebody sees that a replica has stopped."""
+        """Restarts a node with a lost store, as an operator would."""
         if node.stores.lost:
             self.cluster.crash(node.number, power=False)
             self._start_later(node, 0.01, 0.3)

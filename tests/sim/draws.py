@@ -1,4 +1,4 @@
-"""What a simulated cluster is configured with, drawn for each seed."""
+"""Draws the configuration of a simulated cluster from the seed."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from nodes.core.replicated_log import Timing
 
 
 def draw_constants(rng: random.Random, profile: str) -> Constants:
-    """Mostly so small that logs and journals are let go of within a run; in the profile "late" outcomes, too; in "disk"
-    segments begin often."""
+    """Usually draws limits so small that logs and journals are compacted within a run.
+
+    In the profile "late", outcomes expire too. In "disk", new segments begin often.
+    """
     forgets, is_disk = profile == "late", profile == "disk"
     if rng.random() < 0.2 and not forgets and not is_disk:
         return Constants()
@@ -29,7 +31,7 @@ def draw_constants(rng: random.Random, profile: str) -> Constants:
 
 
 def draw_timing(rng: random.Random, often_small: bool) -> Timing:
-    """Sometimes with messages so small that a new leader learns what is accepted page by page."""
+    """Sometimes draws messages so small that a new leader needs several pages to learn the accepted entries."""
     if rng.random() > (0.8 if often_small else 0.3):
         return Timing()
     return Timing(max_batch_bytes=rng.choice((300, 2_000)), max_inflight_bytes=rng.choice((1_000, 20_000)))

@@ -1,7 +1,7 @@
-"""A failing run told to a reader: the violation, the command, what is left of its schedule, a chart of its last steps.
+"""Explains a failing run with its violation, its replay command, its remaining events and a chart of its last steps.
 
-A violation that is found at the end of a run is about something that is long past: then the chart ends where the last
-of what its words name was told or decided, if they name a request or a transaction.
+A violation found at the end of a run concerns a much earlier event. If its message names requests or transactions, the
+chart ends shortly after the last step that mentions one of them.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from tests.sim.report import Report
 from tests.sim.shrink import BUDGET_S, shrink
 from tests.sim.simulation import simulate
 
-BEHIND = 20  # steps are shown behind the last one that is named
+BEHIND = 20  # steps shown after the last one that the violation names
 _REQUEST = re.compile(r"operation (\d+)")
 
 
 def explain(report: Report, budget_s: float = BUDGET_S) -> str:
-    """Of a failing run. It is run again, and shrunk if there is a budget; 0: it is not."""
+    """Replays a failing run and returns the explanation. The run is shrunk first unless `budget_s` is 0."""
     lines = [f"FAILED {report.violation}", f"  replay: {report.command}"]
     small, runs = shrink(report, budget_s) if budget_s else (report, 0)
     recorder = Recorder()
@@ -35,7 +35,7 @@ def explain(report: Report, budget_s: float = BUDGET_S) -> str:
 
 
 def cut_at(steps: list[Step], violation: str) -> list[Step]:
-    """Those up to the last one that tells of what the violation is about, and some more."""
+    """Returns the steps up to the last one that concerns the violation, and BEHIND more."""
     names = [f"request {number} is told" for number in _REQUEST.findall(violation)]
     names += [match[0] for match in re.finditer(r"\bn\d+\.\d+\.\d+\b", phrases.with_names(violation))]
     for end in range(len(steps), 0, -1):

@@ -1,11 +1,10 @@
-"""What goes wrong, by profile: crashes, pauses, partitions, weather, clocks. All of it is planned at the beginning, and
-each fault is an event of the schedule, so any of them may be left out (schedule.py).
+"""Injects crashes, pauses, partitions, network faults ("weather") and clock faults, as the profile says.
 
-Four profiles aim: "stale" leaves a shard's leader behind that still believes in itself, and asks it; "turnover"
-changes leaders faster than their logs settle; both cut off one group's log traffic only, so gateways still reach
-everybody. "laggard" leaves one node behind for longer than logs are kept; "late" has copies of messages arrive when
-what they are about is forgotten; "disk" breaks disks and stores (disk_faults.py). In "clocks" these jump and run at any
-rate; "pairs" has a traffic of its own.
+Each fault is an event that is planned at the start and can be left out (schedule.py). Some profiles are targeted:
+- "stale" isolates a shard's leader that still believes it leads, and sends it requests. "turnover" changes leaders
+  faster than logs settle. Both cut only one group's log traffic, so gateways still reach every node.
+- "laggard" isolates a node for longer than logs are kept. "late" delivers duplicates about forgotten transactions.
+- "disk" breaks disks and stores (disk_faults.py), "clocks" makes clocks jump and drift, "pairs" has its own traffic.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from tests.sim.operations import ACCOUNTS, Steps, shard_of
 from tests.sim.schedule import Schedule
 from tests.sim.timeline import SECOND
 
-# Weights of what happens; "none" does nothing.
+# The weight of each fault in each profile. "none" does nothing.
 PROFILES: dict[str, dict[str, float]] = {
     "calm": {"none": 1},
     "pairs": {"none": 1},  # see pairs.py
@@ -44,7 +43,7 @@ PROFILES: dict[str, dict[str, float]] = {
     "clocks": {"clock": 3, "clocks": 4, "crash_leader": 1, "hand_over": 1, "isolate_leader": 0.7, "heal": 1},
     "turnover": {"unseat": 5, "rivals": 3, "hand_over": 4, "crash_in_log": 1, "crash_leader": 1, "heal": 1},
 }  # fmt: skip
-# Seeds with this remainder by 10 have this profile; the others draw theirs.
+# Maps seed % 10 to a profile. The other seeds draw theirs from DRAWN.
 REGULAR = {1: "laggard", 3: "stale", 4: "members", 5: "late", 6: "turnover", 7: "disk", 9: "pairs"}
 DRAWN = ("mixed", "mixed", "mixed", "network", "crash", "pause", "partition", "calm", "clocks", "disk", "disk")
 MESSAGES = (
@@ -56,19 +55,19 @@ MESSAGES = (
 LOG_WORDS = ("RequestVote", "Vote", "Append", "Appended", "Prepare", "Promise", "Accept", "Accepted")
 
 FAULTS_FOR = 10 * SECOND
-OWN_MARKERS = 1 << 40  # from here on rows of the ledger are a fault's own
-HOURS_MS = 7_200_000  # longer than anything is kept
+OWN_MARKERS = 1 << 40  # ledger ids from here on are reserved for the requests of faults
+HOURS_MS = 7_200_000  # longer than any retention period
 
-# (node, steps): a request of a client at that node; no steps: any.
+# (node, steps) submits a request at that node. Empty steps mean a random request.
 Submit = Callable[[int, Steps], None]
-# (group, node, seconds): keys whose home is the group, whose leader at that node is left behind for so long.
+# (group, node, seconds) plans requests with keys of that home while its leader on that node is isolated.
 PlanStale = Callable[[str, int, float], None]
-# (node, account, until): one that reads the account at that node now, and comes to its end until then.
+# (node, account, until) begins a read-only transaction on the account, which commits within `until`.
 ReadOn = Callable[[int, int, int], None]
 
 
 class Faults(DiskFaults):
-    """Does something every now and then until `stop`."""
+    """Injects faults at random intervals until `stop` is called."""
 
     def __init__(
         self,
@@ -98,7 +97,7 @@ class Faults(DiskFaults):
             self.schedule.at(due, name, getattr(self, name))
 
     def stop(self) -> None:
-        """Heal everything; who is down starts, who sleeps wakes."""
+        """Heals all faults, restarts crashed nodes and resumes paused ones."""
         self.is_over = True
         self.cluster.weather.clear()
         for node in self.cluster.nodes.values():
@@ -109,7 +108,7 @@ class Faults(DiskFaults):
         for number in self.cluster.nodes:
             self.cluster.start(number)
 
-    # -- one each
+    # -- one method for each fault
 
     def none(self) -> None:
         pass
@@ -118,11 +117,11 @@ class Faults(DiskFaults):
         return self.rng.choice(self.cluster.here())
 
     def _leader(self) -> int:
-        """Who leads some group, `c1` rather than others."""
+        """Returns the leader of a random group, with extra weight on `c1`."""
         return self._leader_of(self.rng.choice(("c1", "c1", "s0", "s1", "s2", "s3"))) or self._any()
 
     def _leader_of(self, group: str) -> int:
-        """Who serves it, 0: nobody does."""
+        """Returns the node that serves the group, or 0 if there is none."""
         for driver in self.cluster.drivers():
             for replica in driver.groups.values():
                 if replica.group == group and replica.served_epoch:
@@ -190,7 +189,7 @@ class Faults(DiskFaults):
         self.cluster.say(f"a clock steps by {step_ms} ms")
 
     def clocks(self) -> None:
-        """One clock runs much too fast or slow from now on, or all jump, together by hours or each a little."""
+        """Changes the rate of one clock, or makes all clocks jump: together by hours, or each by a little."""
         rng = self.rng
         if rng.random() < 0.5:
             rate = rng.choice((0.2, 0.9, 1.0, 1.1, 5.0))
@@ -204,14 +203,14 @@ class Faults(DiskFaults):
             self.cluster.nodes[number].clock.offset_ms += step_ms
             self.cluster.say(f"its clock steps by {step_ms} ms", number)
 
-    # -- one group's replicas part
+    # -- partitions within one group
 
     def _later(self, least: float, most: float, then: Callable[[], None]) -> None:
-        """After so many seconds."""
+        """Calls `then` after a random delay of `least` to `most` seconds."""
         self.schedule.later(int(self.rng.uniform(least, most) * SECOND), then)
 
     def _ask_later(self, least: float, most: float, draw: Callable[[], tuple[int, Steps]]) -> None:
-        """A request, which may be left out alone; `draw` gives its node and steps when it is due."""
+        """Schedules a request as an event of its own. `draw` returns its node and steps when it is due."""
 
         def ask() -> None:
             if not self.is_over:
@@ -220,7 +219,7 @@ class Faults(DiskFaults):
         self.schedule.at(int(self.rng.uniform(least, most) * SECOND), "request", ask)
 
     def _lose_in(self, group: str, number: int, peer: int) -> None:
-        """That node's replica of the group takes the connection to `peer` for broken."""
+        """Makes the group's replica on node `number` believe that its connection to `peer` broke."""
         life = self.cluster.nodes[number].life
         driver = life.driver if life is not None else None
         if life is None or driver is None:
@@ -236,7 +235,7 @@ class Faults(DiskFaults):
         life.do(lose)
 
     def _part(self, group: str, leader: int, seconds: float) -> None:
-        """Cut the leader's replica off, both ways or one; mostly the others notice at once, and elect."""
+        """Cuts the leader's replica off in one or both directions. Usually the others notice at once and elect."""
         others = [node for node in self.cluster.here() if node != leader]
         code = ids.group_code(group)
         out, back = [(leader, other, code) for other in others], [(other, leader, code) for other in others]
@@ -249,7 +248,7 @@ class Faults(DiskFaults):
         self._later(seconds, seconds, lambda: weather.cut_logs.difference_update(cut))
 
     def leave_behind(self) -> None:
-        """One node is down, or its replicas hear nothing, while the others are busy."""
+        """Crashes one node or cuts its replicas off, while the other nodes stay busy."""
         number = self._any()
         seconds = self.rng.uniform(1.5, 5)
         others = [node for node in self.cluster.here() if node != number]
@@ -263,17 +262,16 @@ class Faults(DiskFaults):
             self._later(seconds, seconds, lambda: self.cluster.weather.cut_logs.difference_update(cut))
         for _ in range(self.rng.randint(10, 40)):
             self._ask_later(0, seconds, lambda: (self.rng.choice(others), []))
-        if self.rng.random() < 0.4:  # what is sent it then comes in pieces
+        if self.rng.random() < 0.4:  # the store transfer that follows is disrupted too
             self.cluster.weather.victims = ("Chunk", "ChunkTaken")
 
     def echoes(self) -> None:
-        """Copies of what is said now come again much later."""
+        """Delivers duplicates of current messages much later."""
         self.cluster.weather.echo = self.rng.choice((0.0, 0.05, 0.2))
         self.cluster.weather.echo_of = self.rng.choice(((), ("Decide",), ("Decide", "Execute")))
 
     def stale(self) -> None:
-        """A shard's leader is left behind; its own node's clients read there, and have read before, what others change
-        elsewhere."""
+        """Isolates a shard's leader. Its node's clients keep reading an account that others change elsewhere."""
         shards = self.cluster.founding.shards
         shard = self.rng.randint(1, shards)
         leader = self._leader_of(f"s{shard}")
@@ -295,7 +293,7 @@ class Faults(DiskFaults):
             self._ask_later(0.1, seconds, lambda: (leader, [("look", [account])]))
 
     def stale_home(self) -> None:
-        """A coordinator's leader is left behind; what is asked of keys at its node was bound elsewhere."""
+        """Isolates a coordinator's leader, and asks its node about keys that were bound elsewhere."""
         home = self.rng.choice(("c1", "c2", "c3"))
         leader = self._leader_of(home)
         if not leader:
@@ -308,12 +306,12 @@ class Faults(DiskFaults):
         self.plan_stale(home, leader, seconds)
 
     def unseat(self) -> None:
-        """One leader of a group after the other is cut off, some as soon as they lead, while much is proposed."""
+        """Cuts off successive leaders of a busy group, some as soon as they are elected."""
         group = self.rng.choice(("c1", "c1", "c1", "s1", "s2"))
         self._unseat(group, 0, self.rng.randint(2, 4), tries=1)
 
     def _unseat(self, group: str, epoch: int, left: int, tries: int = 500) -> None:
-        """Wait for a leader of a newer epoch and cut it off; who was cut off before may come back."""
+        """Waits for a leader of a newer epoch, cuts it off, and reconnects the previous one."""
         code = ids.group_code(group)
         led = [(d.groups[code].served_epoch, d.node) for d in self.cluster.drivers() if code in d.groups]
         newest, leader = max(led, default=(0, 0))
@@ -331,12 +329,12 @@ class Faults(DiskFaults):
         self._later(pause, pause, lambda: self._unseat(group, newest, left - 1))
 
     def _marks(self) -> Steps:
-        """Rows that nobody fights for, mostly on two shards: many such decisions are under way at once."""
+        """Returns uncontended inserts, usually on two shards, so that many decisions run at once."""
         marker = OWN_MARKERS + 2 * self.schedule.own_number()
         return [("mark", [marker, 0, 0, 0]), ("mark", [marker + 1, 0, 0, 0])]
 
     def hand_over(self) -> None:
-        """A leader gives its group to another node, which often does not hear of it, while it has much to propose."""
+        """Makes a busy leader hand its group over to another node, which often misses the message."""
         group = self.rng.choice(("c1", "s0", "s1", "s2"))
         leader = self._leader_of(group)
         life = self.cluster.nodes[leader].life if leader else None
@@ -365,7 +363,7 @@ class Faults(DiskFaults):
         asked.do(give)
 
     def rivals(self) -> None:
-        """The leader falls for a moment, and again at its vote; the others do not hear of each other and want it."""
+        """Crashes the leader, and again when it votes, while two candidates that cannot reach each other compete."""
         group = self.rng.choice(("c1", "s0", "s1", "s2"))
         judge = self._leader_of(group)
         if not judge:
@@ -381,7 +379,7 @@ class Faults(DiskFaults):
         self._later(0.01, 0.03, lambda: self.cluster.start(judge))
         for node in (one, other):
             self._later(0, 0.01, lambda node=node: self._lose_in(group, node, judge))  # type: ignore[misc]
-        if self.rng.random() < 0.7:  # whoever won is not heard of
+        if self.rng.random() < 0.7:  # the possible winner then cannot reach the voter
             cut.add((one, judge, code))
             self._later(0.1, 0.4, lambda: weather.cut_logs.add((one, judge, code)))
         self._later(0.8, 2, lambda: self._make_up(cut))

@@ -1,6 +1,6 @@
-"""Cycles of a directed graph: of who waits for whom, of which transaction must come before which.
+"""Finds cycles in a directed graph, such as a wait-for graph.
 
-*Invariants*: the same edges in the same order give the same cycle, whatever the hash seed.
+*Invariant*: the same edges in the same order give the same cycle, whatever the hash seed.
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ Vertex = TypeVar("Vertex", bound=Hashable)
 
 
 def cycle_in(edges: Iterable[tuple[Vertex, Vertex]]) -> list[Vertex]:
-    """A cycle as its vertices in order, [] if there is none. What nothing points at is taken
-    away until nothing changes; from whatever is left one walks back into a cycle."""
+    """Returns the vertices of a cycle in order, or [] if there is none.
+
+    Vertices without incoming edges are removed repeatedly. Walking backwards from any that remains leads to a cycle.
+    """
     onward: dict[Vertex, dict[Vertex, None]] = {}
-    count: dict[Vertex, int] = {}  # of edges that point at it
+    count: dict[Vertex, int] = {}  # incoming edges
     for one, other in edges:
         if other not in onward.setdefault(one, {}):
             onward[one][other] = None
@@ -30,7 +32,7 @@ def cycle_in(edges: Iterable[tuple[Vertex, Vertex]]) -> list[Vertex]:
 
 
 def _walk(onward: dict[Vertex, dict[Vertex, None]]) -> list[Vertex]:
-    """Every vertex left is pointed at by one that is left: walk backwards until one comes again."""
+    """Walks backwards until a vertex repeats. Every remaining vertex has a remaining predecessor."""
     back: dict[Vertex, Vertex] = {}
     for one, others in onward.items():
         for other in others:

@@ -1,11 +1,13 @@
-"""The journal of one life of a counterfeit node: the journal's own code, its thread counterfeited by the timeline.
+"""Runs the real journal code for one simulated process, with its writer thread played by the timeline.
 
-The thread takes what was submitted at one moment; writes and syncs happen at a later one, which is when the sync
-returns. A crash between the two may come before or after each call to the disk.
+The thread takes the submitted records at one moment. It writes and syncs them later, at the moment when the sync
+returns. A crash in between may come before or after any of the disk calls.
 
-What is checked at every step: that all is synced when the journal says so, that it ends at its first failure, that a
-start finds all that was told durable and nothing else than was appended, bit for bit, and leaves zeros behind it, and
-that what is left after segments went is enough for the next start.
+*Invariants checked* at every step:
+- Everything is synced when the journal reports it as durable.
+- The journal stops at its first failure.
+- A start finds all durable records bit for bit, finds only appended records, and leaves only zeros after them.
+- After segments are deleted, the remaining ones suffice for the next start.
 """
 
 from __future__ import annotations
@@ -29,41 +31,41 @@ if TYPE_CHECKING:
 
 HOME = Path("journal")
 AHEAD_BYTES = (256, 2_048)
-LARGE_BYTES = 400  # of a batch
-CALLS = 11  # to the disk, for a batch that begins a segment
-NONE = -1  # of its calls
+LARGE_BYTES = 400  # a batch above this size is "large"
+CALLS = 11  # disk calls for a batch that begins a segment
+NONE = -1  # the process dies before the batch's first disk call
 RETRY = int(RETRY_S * SECOND)
 
 
 class Ledger:
-    """What a node has had written, oldest first, as (segment, record); the first `told` of them were told durable."""
+    """Lists a node's writes as (segment, record), oldest first. The first `told` were reported as durable."""
 
     def __init__(self) -> None:
         self.written: list[tuple[int, bytes]] = []
         self.told = 0
 
     def on_start(self, found: list[bytes], first: int) -> None:
-        """A start found that, in the segments from `first` on."""
+        """Checks the records that a start found in the segments from `first` on."""
         kept = [(segment, record) for segment, record in self.written if segment >= first]
         told = self.told - (len(self.written) - len(kept))
         lost = told - len(found)
-        demand(lost <= 0, "7 durable journal", f"{lost} records are lost that were told durable")
+        demand(lost <= 0, "7 durable journal", f"{lost} records were reported as durable but are lost")
         is_same = found == [record for _, record in kept[: len(found)]]
-        demand(is_same, "7 durable journal", "a start reads what was never written, or not in this order")
+        demand(is_same, "7 durable journal", "a start read records that were never written, or out of order")
         self.written, self.told = kept[: len(found)], len(found)
 
 
 class SimJournal(Journal):
-    """`JournalWriter` of the driver. Corrupt and OSError from the constructor or `read`, as a node has them."""
+    """Implements the driver's `JournalWriter`. The constructor and `read` may raise Corrupt or OSError."""
 
     def __init__(self, life: Life, disk: SimDisk, ledger: Ledger, rng: random.Random) -> None:
         self._life, self._disk, self._ledger, self._rng = life, disk, ledger, rng
-        self._waiting: tuple[list[bytes], int] | None = None  # what the thread has taken
+        self._waiting: tuple[list[bytes], int] | None = None  # the batch that the thread has taken
         self._due: tuple[list[bytes], int] | None = None
         self._is_dying = False
-        self._must_repeat = False  # there was no room for what was taken
+        self._must_repeat = False  # the disk had no room for the batch
         self._error: BaseException | None = None
-        self._demanded = 0  # the oldest segment when what is left was last found readable
+        self._demanded = 0  # the oldest segment at the last check for readability
         super().__init__(
             HOME,
             on_durable=self._tell,
@@ -74,17 +76,17 @@ class SimJournal(Journal):
         )
 
     def on_batch(self, calls: int) -> None:
-        """A batch is about to be written, with so many calls to the disk at most."""
+        """Lets tests observe that a batch with at most `calls` disk calls is about to be written."""
 
     def most_calls(self) -> int:
         return CALLS + self._count_obsolete() if self._begins_segment() else 2
 
     def read(self) -> list[bytes]:
-        """All records that a start finds."""
+        """Returns and checks all records that a start finds."""
         found = list(self.replay())
         self._ledger.on_start(found, self._needed)
         rest = self._disk.read(self._path(self._number))[self._end :]
-        demand(not any(rest), "7 readable journal", "a start leaves more than zeros behind the last batch")
+        demand(not any(rest), "7 readable journal", "a start left nonzero bytes after the last batch")
         self._demanded = self._oldest
         return found
 
@@ -114,17 +116,17 @@ class SimJournal(Journal):
         return self._begins_segment() and (aim == "segment" or self._count_obsolete() > 0)
 
     def _begins_segment(self) -> bool:
-        """Will this batch, as far as can be told before it is written?"""
+        """Predicts whether the batch will begin a new segment."""
         return self._end + self._bytes_taken() > self._segment_bytes or self._count_obsolete() >= GONE_SEGMENTS
 
     def _bytes_taken(self) -> int:
-        assert self._waiting is not None, "a batch was taken"
+        assert self._waiting is not None, "no batch was taken"
         return sum(map(len, self._waiting[0]))
 
     def _cut_power(self) -> None:
         node = self._life.node
         if not self._disk.is_hit:
-            return  # all was mended meanwhile
+            return  # the faults were healed in the meantime
         self._disk.is_hit = False
         node.cluster.crash(node.number, power=True)
         node.cluster.start_later(node, self._rng.uniform(0.01, 1))
@@ -138,7 +140,7 @@ class SimJournal(Journal):
         return rng.randint(20 * MS, 400 * MS) if slow else rng.randint(200, 2 * MS)
 
     def _take(self) -> tuple[list[bytes], int] | None:
-        """What was taken, once."""
+        """Returns the due batch once, and then None."""
         work, self._due = self._due, None
         return work
 
@@ -147,19 +149,19 @@ class SimJournal(Journal):
         return True
 
     def _write_taken(self) -> list[bytes]:
-        assert self._waiting is not None, "the thread has something to do"
+        assert self._waiting is not None, "no batch was taken"
         records, _ = self._due = self._waiting
         if self._must_repeat:
             del self._ledger.written[-len(records) :]
         self._must_repeat = False
         self._run()
-        self._ledger.written += [(self._number, record) for record in records]  # a start may find what had no room, too
+        self._ledger.written += [(self._number, record) for record in records]  # a start may find a failed write too
         if not self._must_repeat:
             self._waiting = None
         return records
 
     def _carry_out(self) -> None:
-        """The sync returns, or fails."""
+        """Writes the batch at the moment when its sync returns or fails."""
         records = self._write_taken()
         if self._error is not None:
             self._fail(self._error)
@@ -179,9 +181,9 @@ class SimJournal(Journal):
         self._begin()
 
     def _tell(self, ticket: int) -> None:
-        """From `_run`, where whatever is raised is a failure of the journal."""
-        demand(self._error is None, "2 durable before it is told", "the journal says so after it had failed")
-        demand(self._disk.is_synced(), "2 durable before it is told", "the disk does not have it all yet")
+        """Checks a report of durability. It is called from `_run`, which treats any exception as a journal failure."""
+        demand(self._error is None, "2 durable before it is told", "the journal reported durability after a failure")
+        demand(self._disk.is_synced(), "2 durable before it is told", "some writes are not synced yet")
         if not self._is_dying:
             self._ledger.told = len(self._ledger.written) + len(self._waiting[0] if self._waiting else ())
 
@@ -189,13 +191,13 @@ class SimJournal(Journal):
         self._error = self._error or error
 
     def _fail(self, error: BaseException) -> None:
-        """As the node does (nodes/runtime/node.py): it ends at once."""
+        """Ends the process at once, as a real node does (nodes/runtime/node.py)."""
         if not isinstance(error, OSError):
             raise error
         self._life.node.cluster.end(self._life, f"the journal failed: {error}")
 
     def crash(self) -> None:
-        """The batch that is being written may have come as far as any of its calls."""
+        """Writes the current batch up to a random disk call."""
         self._is_dying = True
         last = self.last_call() if self._waiting is not None else NONE
         if last == NONE:
@@ -207,7 +209,7 @@ class SimJournal(Journal):
             raise self._error
 
     def last_call(self) -> int:
-        """Which call is the one that the process dies in, if there are so many: old segments go from the seventh on."""
+        """Draws the disk call in which the process dies. Old segments are deleted from the seventh call on."""
         if self._rng.random() < 0.2:
             return NONE
         if not self._begins_segment():
@@ -219,7 +221,7 @@ class SimJournal(Journal):
     # -- checks
 
     def _demand_readable(self) -> None:
-        """Segments went: each log must follow from what is left, or the next start would fail."""
+        """Checks that every log can still be recovered after segments were deleted."""
         driver = self._life.driver
         assert driver is not None, "a journal belongs to a running driver"
         records = read_records(_read(self._disk.copy()))
@@ -234,7 +236,7 @@ class SimJournal(Journal):
 
 
 def _read(disk: SimDisk) -> list[bytes]:
-    """As a start would."""
+    """Reads the journal as a start would."""
     try:
         return list(Journal(HOME, on_durable=print, on_failure=print, files=disk).replay())
     except Corrupt as error:
@@ -242,8 +244,10 @@ def _read(disk: SimDisk) -> list[bytes]:
 
 
 def draw_flip(disk: SimDisk, rng: random.Random) -> tuple[str, int] | None:
-    """A place where damage can be told from a torn write: anywhere before the last batch, of a segment that is needed.
-    None if there is no such place."""
+    """Draws a (file, offset) at which damage is distinguishable from a torn write, or None if there is none.
+
+    Any position in a needed segment before the last batch qualifies.
+    """
     names = sorted(disk.names(HOME))
     if not names:
         return None
@@ -253,7 +257,7 @@ def draw_flip(disk: SimDisk, rng: random.Random) -> tuple[str, int] | None:
         for _ in journal.replay():
             pass
     except Corrupt:
-        return None  # it has one already
+        return None  # the journal is already damaged
     places = [(name, len(disk.read(HOME / name))) for name in names if name >= journal._path(journal._needed).name]
     segment = Segment(disk.read(HOME / last), journal._number, 0, is_last=True)
     for _ in segment.batches():
@@ -264,7 +268,7 @@ def draw_flip(disk: SimDisk, rng: random.Random) -> tuple[str, int] | None:
 
 
 def draw_segment(disk: SimDisk, rng: random.Random) -> str:
-    """One that is needed, often the newest that has been begun; "" if there is none."""
+    """Draws the name of a needed segment, often the newest. Returns "" if there is none."""
     journal = Journal(HOME, on_durable=print, on_failure=print, files=disk.copy())
     begun = [name.removeprefix("begun-") for name in disk.names(HOME) if name.startswith("begun-")]
     newest = max(begun, default="")

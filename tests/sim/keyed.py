@@ -1,7 +1,7 @@
-"""Traffic with client keys: one key at several nodes, at once and later, once in a while with another request; fates
-and fences by key. Where records are kept for a short time only, also while they end.
+"""Generates traffic with client keys. key_checks.py checks the answers.
 
-*Left out*: what must be true of all that is told (key_checks.py).
+A key is sent to several nodes, at once and later, and sometimes with a different request. Clients also ask for its fate
+and fence it. If records are kept only briefly, the traffic continues while they expire.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from tests.sim.timeline import SECOND
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
-SPAN_S = 3.0  # requests under one key come within so many seconds, far less than its record is kept
-SHORT_S = 12  # a record that is kept for so long ends while a run lingers
+SPAN_S = 3.0  # the requests under one key come within this time, long before its record expires
+SHORT_S = 12  # records with at most this retention expire during a run
 EVERY_S = 0.15
 
 
 @dataclass(eq=False)
 class Question:
-    """The fate of a key was asked for, or its fence. `newest`: the largest commit_ts in any log when it was asked."""
+    """A request for a key's fate, or a fence. `newest` is the largest commit_ts in any log when it was sent."""
 
     fence: bool
     since: int
@@ -39,7 +39,7 @@ class Question:
 
 @dataclass(eq=False)
 class Family:
-    """All that was asked under one key."""
+    """All requests and questions under one key."""
 
     key: str
     operations: list[Operation] = field(default_factory=list)
@@ -59,7 +59,7 @@ class KeyedTraffic:
             self._plan_family(self._family(), self.rng.randint(0, within))
 
     def plan_ends(self) -> None:
-        """Keys whose records end within the next seconds, asked for again and again meanwhile."""
+        """Plans repeated requests for keys around the time when their records expire."""
         kept_s = self.simulation.cluster.constants.outcomes_kept_ms // 1000
         if kept_s > SHORT_S:
             return
@@ -69,8 +69,7 @@ class KeyedTraffic:
             self._plan_forgotten(self._family(), kept_s)
 
     def plan_stale(self, home: str, leader: int, seconds: float) -> None:
-        """A leader of the home is left behind for so long: keys that are bound elsewhere meanwhile are asked for there,
-        and the requests come again there."""
+        """Binds keys elsewhere while the home's old leader is isolated, then sends it repeats and fate requests."""
         rng, others = self.rng, [node for node in self.simulation.cluster.here() if node != leader]
         for _ in range(rng.randint(1, 3)):
             family = self._family()
@@ -103,7 +102,7 @@ class KeyedTraffic:
             self._at(begin + int(rng.uniform(0, SPAN_S) * SECOND), partial(self._ask, family, rng.random() < 0.5))
 
     def _plan_bound(self, family: Family, kept_s: float) -> None:
-        """Mostly the home stands still when the first request comes: it is committed long after its id was minted."""
+        """Usually pauses the home during the first request, so that it commits long after its id was minted."""
         steps = self._addition()
         self._at(SECOND, partial(self._submit, family, steps, False))
         if self.rng.random() < 0.8:
@@ -116,7 +115,7 @@ class KeyedTraffic:
             self._at(int((kept_s + self.rng.uniform(2, 9)) * SECOND), partial(self._ask, family, True))
 
     def _plan_fenced(self, family: Family, kept_s: float) -> None:
-        """Fenced, fenced again later; from then on the time counts anew."""
+        """Fences a key twice. The second fence restarts the retention period."""
         steps, again = self._addition(), self.rng.uniform(0.3, 0.9) * kept_s
         self._at(SECOND, partial(self._ask, family, True))
         self._at(int(again * SECOND), partial(self._ask, family, True))
@@ -124,7 +123,7 @@ class KeyedTraffic:
             self._at(int(second * SECOND), partial(self._submit, family, steps, False))
 
     def _plan_forgotten(self, family: Family, kept_s: float) -> None:
-        """Committed, forgotten, and only then fenced: who names a time before all that must not hear "never"."""
+        """Fences a key after its commit was forgotten. A client with an earlier `since` must not hear "never"."""
         self._at(SECOND, partial(self._submit, family, self._addition(), False))
         for _ in range(6):
             when = int((kept_s + self.rng.uniform(3, 12)) * SECOND)
@@ -137,7 +136,7 @@ class KeyedTraffic:
     def _addition(self) -> Steps:
         return [("add", [account, 1]) for account in self.rng.sample(range(ACCOUNTS), 2)]
 
-    # -- what is done
+    # -- actions
 
     def _at(self, delay: int, then: partial[None]) -> None:
         what = then.func.__name__.strip("_").replace("_", " ")
@@ -148,7 +147,7 @@ class KeyedTraffic:
         node = node or self.rng.choice(self.simulation.cluster.here())
         operation = self.simulation.submit(steps, node, False, timeout_ms, family.key, locked)
         family.operations.append(operation)
-        if self.rng.random() < 0.15:  # a fence of one attempt says nothing of the key
+        if self.rng.random() < 0.15:  # fencing one attempt must not affect the key
             self._at(int(self.rng.uniform(0, 0.02) * SECOND), partial(self._meddle, family, operation))
 
     def _ask(self, family: Family, fence: bool, node: int = 0) -> None:

@@ -1,12 +1,9 @@
-"""Traffic on lists, registers and sets: rows that tell their own history, so that no log is needed to judge what was
-told.
+"""Generates traffic on lists, registers and sets, whose values reveal their history without any log.
 
-Each list grows at its end by elements that come only once; each register is written with values that come only once;
-rows enter a group once, and who asks finds those inside by a predicate. Requests append, write, enter and read, of
-several rows, mostly the same few.
+Lists grow by unique elements, and registers get unique values. A row enters a group once, and readers find a group's
+rows by a predicate. Requests append, write, enter and read on several rows, usually the same few.
 
-*Left out*: the judgement (dependencies.py); the check against the logs (history.py) takes these for operations like
-others.
+dependencies.py checks the answers. history.py also checks them against the logs, like all other operations.
 """
 
 from __future__ import annotations
@@ -20,7 +17,7 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 ROWS = 5
-FIRST = 0  # the value of every register
+FIRST = 0  # the initial value of every register
 SCHEMA = "CREATE TABLE lists (id BIGINT PRIMARY KEY, items TEXT NOT NULL, value BIGINT NOT NULL)"
 GROUPS = "CREATE TABLE groups (grp BIGINT, id BIGINT, PRIMARY KEY (grp, id)) SHARD BY (id)"
 READING = ("items", "value", "every", "inside")
@@ -81,12 +78,12 @@ REPLAYS.update({
 
 
 class ListTraffic:
-    """Draws requests; at the end `look_at_all` shows each list's whole order."""
+    """Draws requests. At the end, `look_at_all` reads the final order of each list."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self.rng = simulation.schedule.rng
-        self.given = 0  # elements and values
+        self.given = 0  # the last unique element or value
 
     def set_up(self) -> None:
         for sql in (SCHEMA, GROUPS):
@@ -98,7 +95,7 @@ class ListTraffic:
         self.simulation._until_committed([("inside", [group]) for group in range(ROWS)])
 
     def plan(self, count: int, within: int) -> None:
-        """In bursts, so that they meet."""
+        """Plans requests in bursts, so that they conflict."""
         bursts = [self.rng.randint(0, within) for _ in range(self.rng.randint(1, 4))]
         for _ in range(count):
             when = self.rng.choice(bursts) + self.rng.randint(0, 8_000)
@@ -107,7 +104,7 @@ class ListTraffic:
                 self.simulation.schedule.at(when, "request of lists", request)
 
     def draw(self) -> list[Steps]:
-        """What is asked at once: mostly one request, or two of which each reads what the other changes."""
+        """Returns simultaneous requests: usually one, or two that each read what the other writes."""
         rng = self.rng
         rows = rng.sample(range(rng.choice((2, ROWS))), 2)
         if rng.random() < 0.15:

@@ -1,6 +1,6 @@
-"""The tree of locks, worked out anew for the checks: which nodes lie above which, and what a lock on one means below.
+"""An independent model of the lock hierarchy, for the checks.
 
-A node lies above another one if its bytes are the beginning of the other's (nodes/sql/keys.py); b"" is the table.
+A node is an ancestor of another if its bytes are a prefix of the other's (nodes/sql/keys.py). b"" is the table.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Held = Mapping[Node, int]
 
 
 def nodes_of(image: Image, table: TableDef) -> list[list[bytes]]:
-    """For the keys of the version that it replaces and of the row it makes: the nodes from the table to the key."""
+    """Returns the paths from the table to the image's old key and to its new key."""
     types = [table.columns[i].type for i in table.primary_key]
     found = [] if image.old_key is None else [list(image.old_key)]
     if image.row is not None:
@@ -24,7 +24,7 @@ def nodes_of(image: Image, table: TableDef) -> list[list[bytes]]:
 
 
 def may_write(held: Held, table: int, path: list[bytes]) -> bool:
-    """X on one of the nodes from the table to the key, and at least IX on all above it."""
+    """Returns whether X is held on a node of the path, with at least IX on all nodes above it."""
     for node in path:
         mode = held.get((table, node))
         if mode == X:
@@ -35,8 +35,10 @@ def may_write(held: Held, table: int, path: list[bytes]) -> bool:
 
 
 def holds(held: Held, wanted: Iterable[tuple[Node, int]]) -> bool:
-    """Each as it is wanted, or more, or a lock above that holds for all below (what is then written under SIX is locked
-    by its image)."""
+    """Returns whether each wanted lock is held in at least its mode, or is covered by a lock on an ancestor.
+
+    A row that is written under SIX gets its own lock from its image.
+    """
     return all(_is_held(held, node, mode) for node, mode in wanted)
 
 
@@ -51,6 +53,6 @@ def _is_held(held: Held, node: Node, mode: int) -> bool:
 
 
 def is_prefix(table: TableDef, key: bytes) -> bool:
-    """Does it lie between the table and the full keys?"""
+    """Returns whether the node lies strictly between the table and the full keys."""
     types = [table.columns[i].type for i in table.primary_key]
     return 0 < len(keys.decode(types, key)) < len(types)

@@ -1,13 +1,12 @@
-"""The lock tables of all shard leaders, looked at from outside: what is held, by whom, and who waits for whom.
+"""Inspects the lock tables of all shard leaders from outside.
 
-*Invariants checked*: 11, each image of an entry was covered by a lock that its transaction held from
-the evaluation until the end of it is applied; 13, an older one waits behind a younger one only while that is in flight
-and hears of its wound, nobody waits for nobody, and no cycle over the shards lasts.
+*Invariants checked* (docs/architecture/14-invariants.md):
+- 11: a transaction holds a lock on each of its images from the evaluation until its end is applied.
+- 13: an older transaction waits for a younger one only while that one is in flight and is being wounded. Every
+  waiter has a blocker, and no cycle of waits across shards lasts.
 
-Whether something is covered and who waits for whom is worked out here anew, from what is held and wanted. A cycle may
-last while messages are lost or nodes are away; what counts is the time since then.
-
-See docs/architecture/14-invariants.md.
+Lock coverage and the wait-for graph are recomputed here from the held and requested locks. A cycle may last while
+messages are lost or nodes are down, so only the time since the last fault counts.
 """
 
 from __future__ import annotations
@@ -39,20 +38,20 @@ if TYPE_CHECKING:
 LOCKS = "11 locks"
 WAITS = "13 wait graph"
 LOOK_EVERY = 50 * MS
-LASTS = 2 * SECOND  # of peace: then a wound has reached the gateway, and the outcome the shards
+LASTS = 2 * SECOND  # without faults, this is enough for a wound to reach the gateway and the outcome the shards
 FEW_TICKS = WOUND_AGAIN_TICKS + 2
 
 
 class LockWatch:
-    """`on_lead` and `before_apply` are called by the watch, `look` by the timeline."""
+    """`Watch` calls `on_lead` and `before_apply`, and the timeline calls `look`."""
 
     def __init__(self, ages: AgeWatch) -> None:
         self._ages = ages
         self._wounded: dict[tuple[str, int, bytes, bytes], int] = {}  # group, epoch, winner, victim -> tick
-        self._seen_at: dict[tuple[str, int, bytes, bytes], int] = {}  # that the one waits behind the other -> tick
-        self._edges: dict[tuple[str, bytes, bytes], int] = {}  # group, who waits, for whom -> since when
+        self._seen_at: dict[tuple[str, int, bytes, bytes], int] = {}  # the same key -> tick when the wait was seen
+        self._edges: dict[tuple[str, bytes, bytes], int] = {}  # group, waiter, blocker -> start of the wait
 
-    # -- what is held
+    # -- held locks
 
     def on_lead(self, group: Group) -> None:
         if group.group[0] != "s":
@@ -87,7 +86,7 @@ class LockWatch:
             held = participant.locks.held_by(active.txn)
             for image in active.images:
                 table = participant.state.engine.table(image.table)
-                assert table is not None, "an image of a table that this shard does not hold"
+                assert table is not None, "the image belongs to a table that this shard does not have"
                 for path in nodes_of(image, table):
                     words = f"{name}: {active.txn.hex()} writes {path[-1]!r} of {table.name} and holds no lock for it"
                     demand(image.table == CATALOG_TABLE or may_write(held, image.table, path), LOCKS, words)
@@ -98,7 +97,7 @@ class LockWatch:
         participant.finish = watched_finish  # type: ignore[method-assign]
 
     def _count(self, participant: Participant, active: Active, table: TableDef, path: list[bytes]) -> None:
-        """How large the lock of this writer of a key is, and what prefixes others hold meanwhile."""
+        """Counts lock escalations of this writer, and the prefix locks that others hold meanwhile."""
         held = participant.locks.held_by(active.txn)
         larger = [node for node in path[:-1] if held.get((table.id, node)) == X]
         if larger and table.id != CATALOG_TABLE:
@@ -114,7 +113,7 @@ class LockWatch:
         demand(holds(participant.locks.held_by(active.txn), wanted), LOCKS, words)
 
     def before_apply(self, group: Group, entries: list[Entry]) -> None:
-        """The end of a transaction is about to be applied, or its promise: are all locks of its entry still held?"""
+        """Checks that a transaction still holds all its locks just before its prepare or its end is applied."""
         machine: Any = group.machine
         leading = machine.leading
         if group.group[0] != "s" or leading is None:
@@ -132,7 +131,7 @@ class LockWatch:
                 demand(holds(participant.locks.held_by(said.txn), wanted), LOCKS, words)
                 count("locks held until the entry is applied")
 
-    # -- who waits for whom
+    # -- the wait-for graph
 
     def _watch_wounds(self, group: Group, participant: Participant) -> None:
         send, epoch = participant.send, group.served_epoch
@@ -169,7 +168,7 @@ class LockWatch:
         participant: Participant = machine.leading.participant
         for waiter in participant.locks._waiters.values():
             blockers = dict(waits_for(participant.locks, waiter))
-            words = f"{group.group}: {waiter.txn.hex()} waits, and nothing is in its way"
+            words = f"{group.group}: {waiter.txn.hex()} waits although nothing blocks it"
             demand(bool(blockers), WAITS, words)
             for other, age in blockers.items():
                 if age > waiter.age:
@@ -208,11 +207,11 @@ class LockWatch:
             count("cycle of waits")
         cycle = cycle_in([(one, other) for (_, one, other), since in found.items() if now - since >= LASTS])
         words = " -> ".join(txn.hex() for txn in cycle)
-        demand(not cycle, WAITS, f"a cycle that has lasted {LASTS // SECOND} s in peace: {words}")
+        demand(not cycle, WAITS, f"a cycle has lasted {LASTS // SECOND} s without faults: {words}")
 
 
 def is_peaceful(cluster: Cluster) -> bool:
-    """Nothing is lost or late now, and all nodes that are not gone for good run, on disks and stores that are well."""
+    """Returns whether no fault is active in the network, the remaining nodes, their disks or their stores."""
     if cluster.weather != Weather() or cluster.lost():
         return False
     for number, node in cluster.nodes.items():
@@ -224,8 +223,10 @@ def is_peaceful(cluster: Cluster) -> bool:
 
 
 def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]:
-    """(transaction, its age) of all that it waits for: who holds a conflicting mode, and older ones that wait for
-    one. What it wants of a node is what it holds there already and what it needs, together."""
+    """Yields (transaction, age) for each blocker: holders of a conflicting mode, and older waiters for one.
+
+    The mode that a waiter wants on a node combines the mode that it holds with the mode that it needs.
+    """
 
     def wanted(who: Waiter, node: Node, mode: int) -> int:
         held = locks.held_by(who.txn).get(node)

@@ -1,7 +1,7 @@
-"""The counterfeit network: it loses, repeats, reorders, delays and partitions; a copy may come much later.
+"""The simulated network loses, duplicates, reorders and delays frames, and has partitions.
 
-Every frame passes through its wire form, so nothing mutable is shared. Some runs pick on one type of message: its
-copies are pulled out of their frames and lost, repeated or held back far more often than others.
+Every frame is encoded and decoded, so nodes share nothing mutable. A duplicate may arrive much later. Some runs target
+one message type, which is taken out of its frames and lost, duplicated or delayed far more often than the others.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ if TYPE_CHECKING:
 
 @dataclass
 class Weather:
-    """What goes wrong now. `victims` are types of messages that have it worse.
+    """The faults that are active now. `victims` are the message types that are hit harder.
 
-    `cut` holds directed pairs of nodes; `cut_logs` the same with a group's code: only what its replicas say to each
-    other is lost, while gateways and other groups still get through.
+    `cut` holds directed pairs of nodes. `cut_logs` adds a group's code and drops only the messages between that group's
+    replicas, so gateways and other groups still get through.
     """
 
     lose: float = 0.0
     repeat: float = 0.0
     slow: float = 0.0
     slow_disk: float = 0.0
-    echo: float = 0.0  # of what is sent, so much comes once more, when it is nearly or quite forgotten
-    echo_of: tuple[str, ...] = ()  # and of these types of messages half
+    echo: float = 0.0  # the share of frames that arrive again when their subject is nearly or fully forgotten
+    echo_of: tuple[str, ...] = ()  # half of the messages of these types are echoed
     victims: tuple[str, ...] = ()
     crash_at: dict[str, float] = field(default_factory=dict)
-    down_for: float = 2.5  # at most so many seconds is down who crashes at a message
+    down_for: float = 2.5  # the longest downtime in seconds after a crash from `crash_at`
     cut: set[tuple[int, int]] = field(default_factory=set)
     cut_logs: set[tuple[int, int, int]] = field(default_factory=set)
 
@@ -51,7 +51,7 @@ class Weather:
 
 
 class SimNetwork:
-    """`Network` of the driver, for one life of a node."""
+    """Implements the driver's `Network` for one process."""
 
     def __init__(self, life: Life, rng: random.Random) -> None:
         self._life = life
@@ -63,7 +63,7 @@ class SimNetwork:
         self.known = KnownNodes({node: ("", node) for node in founding.incarnations}, later, lambda: founding)
 
     def know(self, peer: int, address: tuple[str, int]) -> None:
-        """Nobody is dialled here; who is not among the addresses is not sent to."""
+        """Does nothing, because there are no connections. `send` drops messages to unknown nodes."""
 
     def forget(self, peer: int) -> None:
         self._forgotten.add(peer)
@@ -71,7 +71,7 @@ class SimNetwork:
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
         weather = self._cluster.weather
         if peer not in self.known.addresses and (peer not in self.known.roster.gone or peer in self._forgotten):
-            self._cluster.lose(self._life.node.number, peer, items, "lost: not known")
+            self._cluster.lose(self._life.node.number, peer, items, "lost: unknown peer")
             return
         if weather.cut_logs:
             cut = [item for item in items if self._is_cut(peer, item, weather)]
@@ -92,7 +92,7 @@ class SimNetwork:
         return self._rng.randint(9 * SECOND, 30 * SECOND)
 
     def flush(self) -> None:
-        """Clients hear at once."""
+        """Does nothing, because clients get their answers at once."""
 
     def is_connected(self, peer: int) -> bool:
         is_up = peer in self._cluster.nodes and self._cluster.nodes[peer].life is not None

@@ -1,4 +1,4 @@
-"""An interactive transaction that a test plays by hand, one thing after the other."""
+"""Lets a test drive an interactive transaction step by step."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Ask = Callable[[int, int, Steps], Any]
 
 
 def begun(simulation: Simulation, driver: Driver) -> tuple[str, Ask]:
-    """Its id, and how to ask something within it: `ask(verb, seq, steps)` gives what is answered within a second."""
+    """Begins a transaction. Returns its id and `ask(verb, seq, steps)`, which runs a second and gives the answer."""
     told: list[Any] = []
 
     def ask(verb: int, seq: int, steps: Steps) -> Any:

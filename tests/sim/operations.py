@@ -1,7 +1,7 @@
-"""What clients do, and what each thing means in a serial world.
+"""Defines the clients' operations, and their meaning in a serial execution.
 
-An operation's `replay(bank)` gives the results that its statements have when it runs alone on that bank; the history
-check compares them with what the client was told.
+`Operation.replay(bank)` returns the results that the statements have when they run alone on that bank. history.py
+compares them with the client's answer.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from nodes.sql import keys
 
 ACCOUNTS = 8
 START = 100
-EXTRAS = ("extra1", "extra2")  # tables that are made, changed and dropped
+EXTRAS = ("extra1", "extra2")  # these tables are created, altered and dropped during a run
 EXTRA_KEYS = 6
-MARKERS = 6  # ids in the ledger below this are fought for
+MARKERS = 6  # ledger ids below this are contended
 SCHEMA = (
     "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))",
     "CREATE TABLE ledger (id BIGINT PRIMARY KEY, source BIGINT, target BIGINT, amount BIGINT)",
 )
 
-READS = {"sum", "count", "look", "see", "group"}  # words that only read; lists.py adds its own
+READS = {"sum", "count", "look", "see", "group"}  # the read-only steps; lists.py adds its own
 
 Steps = list[tuple[str, list[Any]]]
 Results = list[tuple[list[list[Any]], int]]  # rows and row count of each statement
 
 
 class Bank:
-    """The serial world: tables of rows by id; `added` are the defaults of the columns that a table got later."""
+    """The serial model: tables of rows by id. `added` has the defaults of the columns that were added later."""
 
     def __init__(self) -> None:
         self.tables: dict[str, dict[int, list[Any]]] = {}
@@ -48,36 +48,36 @@ class Bank:
 
 @dataclass(eq=False)
 class Operation:
-    """`steps` are (word, arguments); `told` is what the client heard (None: nothing)."""
+    """A client's request. `steps` are (word, arguments), and `told` is the answer, or None without one."""
 
     number: int
     steps: Steps
     node: int
     named: bool = False
-    locked: bool = False  # reads under locks, without a timestamp of its own, if it only reads
+    locked: bool = False  # if it only reads, it uses locks instead of a snapshot
     timeout_ms: int = 4_000
     txns: list[bytes] = field(default_factory=list)
-    after: int = 0  # the largest timestamp that anybody had been told when it began
+    after: int = 0  # the largest timestamp that any client had received when it began
     newest: int = 0  # the largest commit_ts in any log when it ended
     told: Reply | StoreError | None = None
-    key: str = ""  # under which it happens at most once, together with all that have the same
+    key: str = ""  # the idempotency key
     begun_at: int = 0
     told_at: int = 0
-    as_of: str = ""  # the past that it reads
-    staleness_ms: int = 0  # what it reads may be so old
+    as_of: str = ""  # the past time that it reads
+    staleness_ms: int = 0  # the allowed staleness
     session_token: int = 0
 
     def __post_init__(self) -> None:
         statements = [statement(word, arguments) for word, arguments in self.steps]
         read_only = False if self.locked else None
-        # One object: the watch knows it by identity.
+        # The request is built once, because `Watch` recognizes it by identity.
         self.request = Request(
             statements, self.timeout_ms, read_only, self.key, self.as_of, self.staleness_ms, self.session_token
         )
 
     @property
     def title(self) -> str:
-        """What it asks, in words."""
+        """Describes the request for the chart."""
         steps = "; ".join(" ".join([word, *map(str, arguments)]) for word, arguments in self.steps)
         under = f" under key {self.key}" if self.key else f" as of {self.as_of}" if self.as_of else ""
         under += f", may be {self.staleness_ms} ms old" if self.staleness_ms else ""
@@ -148,7 +148,7 @@ STATEMENTS: dict[str, Any] = {
 
 def _replay_add(bank: Bank, account: int, amount: int) -> tuple[list[list[Any]], int]:
     row = bank.accounts[account]
-    assert row[1] + amount >= 0, "a committed transaction broke a CHECK constraint in the serial world"
+    assert row[1] + amount >= 0, "a committed transaction breaks a CHECK constraint in the serial execution"
     bank.accounts[account] = [account, row[1] + amount]
     return [[row[1] + amount]], 1
 
@@ -159,7 +159,7 @@ def _replay_set(bank: Bank, account: int, balance: int) -> tuple[list[list[Any]]
 
 
 def _replay_mark(bank: Bank, marker: int, source: int, target: int, amount: int) -> tuple[list[list[Any]], int]:
-    assert marker not in bank.ledger, "a committed INSERT finds its key taken in the serial world"
+    assert marker not in bank.ledger, "a committed INSERT finds its key taken in the serial execution"
     bank.ledger[marker] = [marker, source, target, amount]
     return [], 1
 
@@ -181,7 +181,7 @@ def _replay_pick(bank: Bank, limit: int) -> tuple[list[list[Any]], int]:
 
 
 def _replay_claimed(bank: Bank, *accounts: int) -> tuple[list[list[Any]], int]:
-    """What a claim gave: which ones it left out is for nobody to say, but these are as they are."""
+    """Returns the claimed rows. SKIP LOCKED may skip any row, but those that it returns must be current."""
     rows = [list(bank.accounts[account]) for account in accounts]
     return sorted(rows, key=lambda row: row[::-1]), len(rows)
 
@@ -240,8 +240,8 @@ def _replay_group(bank: Bank, name: str) -> tuple[list[list[Any]], int]:
 
 
 def _replay_put(bank: Bank, name: str, key: int, amount: int) -> tuple[list[list[Any]], int]:
-    assert name in bank.tables, "a row was put into a table that is not there yet in the serial world"
-    assert key not in bank.tables[name], "a committed INSERT finds its key taken in the serial world"
+    assert name in bank.tables, "a committed INSERT finds no table in the serial execution"
+    assert key not in bank.tables[name], "a committed INSERT finds its key taken in the serial execution"
     bank.tables[name][key] = [key, amount, *bank.added[name]]
     return [], 1
 
@@ -275,7 +275,7 @@ def shard_of(key: int, shards: int) -> int:
 
 
 class Mix:
-    """Draws operations; a hot pair of accounts makes conflicts and opposite orders likely."""
+    """Draws operations. A few hot accounts make conflicts and opposite lock orders likely."""
 
     def __init__(self, rng: random.Random, shards: int) -> None:
         self.rng = rng
@@ -315,7 +315,7 @@ class Mix:
         ]
 
     def local(self) -> Steps:
-        """Both accounts and the marker on one shard."""
+        """Returns a transfer with both accounts and the marker on one shard."""
         shard = self.rng.choice(sorted(self.by_shard))
         here = self.by_shard[shard]
         source, target = self.rng.choice(here), self.rng.choice(here)
@@ -348,7 +348,7 @@ class Mix:
         return [("unmark", [self.rng.randrange(MARKERS)]), ("add", [self.rng.choice(self.hot), 1])]
 
     def lift(self) -> Steps:
-        """Finds its rows by what they hold: their locks come from the images."""
+        """Returns an update by predicate, whose row locks come from its images."""
         return [("lift", [START + self.rng.randint(-10, 5)])]
 
     def overdraw(self) -> Steps:
@@ -356,7 +356,7 @@ class Mix:
         return [("add", [one, 5]), ("add", [other, -1_000_000])]
 
     def extra(self) -> Steps:
-        """Tables that come, grow and go beside those who use them."""
+        """Returns a step that creates, alters, drops or uses one of the extra tables."""
         rng = self.rng
         name = rng.choice(EXTRAS)
         kinds = {"put": 3, "raise": 6, "see": 4, "group": 1.5, "widen": 3, "drop": 1.2, "create": 1.5, "ensure": 1.5}

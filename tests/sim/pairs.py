@@ -1,13 +1,14 @@
-"""Two or three transactions at the same time: told, and left behind, what a serial order of them gives.
+"""Runs two or three concurrent transactions, and checks that some serial order explains their results.
 
-Each has a statement or two. A case has tables of its own, drawn (schemas.py), and is played again and again from the
-same rows; each time it is laid down which transaction comes first at which shard, and for two transactions every such
-order comes in turn; outcomes and snapshots come to the shards sooner or later. What a client was told and what the
-tables hold then must be what some order of the same statements gives, one after the other (serial.py), and one that has
-those first who were answered before others began. Several cases are played at the same time in one cluster.
+Each transaction has one or two statements. A case has its own random tables (schemas.py), and runs in several rounds
+from the same rows. Each round fixes the order in which the transactions arrive at each shard. For two transactions, the
+rounds cover every such order. Outcomes and snapshot reads reach the shards with random delays. Several cases run at the
+same time in one cluster.
 
-*Invariants checked*: 18, and all that the watch sees (docs/architecture/14-invariants.md).
-*Left out*: crashes and lost messages, which the other profiles have.
+The answers and the final rows must match a serial execution (serial.py) that respects real-time order.
+
+*Invariants checked*: 18, and all that watch.py checks (docs/architecture/14-invariants.md).
+*Left out*: crashes and lost messages, which the other profiles cover.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ if TYPE_CHECKING:
 
 PAIRS = "18 serial order of a few"
 CASES = (6, 9)
-ROUNDS = 8  # two transactions meet on three shards in eight orders
+ROUNDS = 8  # two transactions can arrive at three shards in eight orders
 TIMEOUT_MS = 8_000
 MAX_ACTIVE = participant.MAX_ACTIVE
 
 STATEMENTS["sql"] = lambda sql, expect_rows: (sql, [], expect_rows)
-READS.add("sql")  # whether it only reads is for the gateway to see
+READS.add("sql")  # the gateway finds out whether it only reads
 
 
 Receive = Callable[[int, Any], None]
@@ -49,19 +50,19 @@ Receive = Callable[[int, Any], None]
 
 @dataclass
 class Case:
-    """`orders`: for each round and each shard, who comes there first, second and so on."""
+    """One set of transactions. `orders` gives their order of arrival for each round and shard."""
 
     tables: list[str]
-    first: list[Statement]  # makes the tables as they are at the beginning
+    first: list[Statement]  # resets the tables to their initial rows
     transactions: list[list[Statement]]
-    last: list[Statement]  # reads them
+    last: list[Statement]  # reads the final rows
     locked: list[bool]
     orders: list[dict[str, tuple[int, ...]]]
-    round: dict[int, Operation] = field(default_factory=dict)  # of the round under way, by place in `transactions`
+    round: dict[int, Operation] = field(default_factory=dict)  # the current round, by index in `transactions`
 
 
 class Pairs:
-    """The whole run of the profile "pairs"."""
+    """Runs the profile "pairs"."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
@@ -70,7 +71,7 @@ class Pairs:
 
     def run(self) -> None:
         simulation = self.simulation
-        participant.MAX_ACTIVE = MAX_ACTIVE  # nobody is refused for being one too many
+        participant.MAX_ACTIVE = MAX_ACTIVE  # no transaction is refused because a shard is busy
         self._play()
         simulation.wait_for_rest()
         simulation.replays.check_at_end(simulation._run)
@@ -92,7 +93,7 @@ class Pairs:
         finally:
             self.serial.close()
 
-    # -- what is played
+    # -- cases and rounds
 
     def _draw_case(self, number: int) -> Case:
         rng = self.rng
@@ -111,7 +112,7 @@ class Pairs:
         return Case([table.sql for table in tables], first, transactions, last, locked, self._orders(len(transactions)))
 
     def _orders(self, count: int) -> list[dict[str, tuple[int, ...]]]:
-        """One for each round: all that there are, if there are no more than rounds."""
+        """Returns an order of arrival for each round. All orders are used if there are enough rounds."""
         shards = range(1, self.simulation.shards + 1)
         every = list(product(permutations(range(count)), repeat=len(shards)))
         chosen = every * (ROUNDS // len(every)) if len(every) <= ROUNDS else self.rng.sample(every, ROUNDS)
@@ -126,13 +127,13 @@ class Pairs:
             for place in range(len(case.transactions)):
                 delay = self.rng.choice((0, 0, 0, self.rng.randint(0, 15 * MS)))
                 begin = partial(self._begin, case, place, case.orders[number], gap)
-                self.simulation.schedule.at(delay, "one of a few at once", begin)
+                self.simulation.schedule.at(delay, "concurrent transaction", begin)
         self.simulation._run(20 * MS)
         self._wait_until_told([operation for case in cases for operation in case.round.values()])
         reads = [self._submit(case.last) for case in cases]
         self._wait_until_told(reads)
         for case, read in zip(cases, reads, strict=True):
-            while isinstance(read.told, SnapshotTooOld):  # where history is kept for next to no time
+            while isinstance(read.told, SnapshotTooOld):  # some runs keep history only very briefly
                 read = self._submit(case.last)
                 self._wait_until_told([read])
             self._wait_for([read])
@@ -142,7 +143,7 @@ class Pairs:
         number = len(self.simulation.operations)
         for shard, order in orders.items():
             self.holds[number, shard] = order.index(place) * gap
-        named = self.rng.random() < 0.15  # not tried again when it loses
+        named = self.rng.random() < 0.15  # a named request is not retried after a conflict
         case.round[place] = self._submit(case.transactions[place], case.locked[place], named)
 
     def _submit(self, statements: list[Statement], locked: bool = False, named: bool = False) -> Operation:
@@ -159,13 +160,13 @@ class Pairs:
         demand(False, "8 progress", "a request was never answered")
 
     def _wait_for(self, operations: list[Operation]) -> None:
-        """What prepares and reads the cases: nothing is in its way."""
+        """Waits for setup requests or final reads, which have no conflicts and must succeed."""
         self._wait_until_told(operations)
         for operation in operations:
-            words = f"{operation.steps} was told {operation.told!r}"
+            words = f"{operation.steps} got {operation.told!r}"
             demand(isinstance(operation.told, Reply), "8 progress", words)
 
-    # -- who comes first
+    # -- the order of arrival
 
     def _hold_messages(self, life: Life) -> None:
         driver = life.driver
@@ -193,13 +194,13 @@ class Pairs:
 
         life.later(delay, deliver)
 
-    # -- what must hold
+    # -- checks
 
     def _judge(self, case: Case, read: Operation) -> None:
-        assert isinstance(read.told, Reply), "a read in peace is answered"
+        assert isinstance(read.told, Reply), "the final read failed"
         left = told_rows(read.told.results)
         told = {place: self._told(operation) for place, operation in sorted(case.round.items())}
-        if len(told) > 1:  # else one was left out
+        if len(told) > 1:  # otherwise shrinking left a transaction out
             count(f"{len(told)} transactions at once")
         serial = []
         for order in permutations(told):
@@ -209,10 +210,10 @@ class Pairs:
                     if rows == left and all(told[i] is None or told[i] in ways[i] for i in chosen):
                         self._count(told, order)
                         return
-                    serial.append(f"in the order {chosen} {[sorted(ways[i]) for i in chosen]}, left {rows}")
+                    serial.append(f"the order {chosen} gives {[sorted(ways[i]) for i in chosen]} and leaves {rows}")
         asked = [[each.sql for each in statements] for statements in (case.first, *case.transactions)]
-        words = f"{case.tables}, {asked[0]}, then at once {asked[1:]} were told {told}, left {left}"
-        demand(False, PAIRS, f"{words}; one after the other: {'; '.join(serial)}")
+        words = f"after {case.tables} and {asked[0]}, the concurrent {asked[1:]} got {told} and left {left}"
+        demand(False, PAIRS, f"{words}; serially, {'; '.join(serial)}")
 
     def _count(self, told: dict[int, Told | None], order: tuple[int, ...]) -> None:
         if list(order) != sorted(order):
@@ -224,15 +225,15 @@ class Pairs:
                 count("at once, an error of its own")
 
     def _told(self, operation: Operation) -> Told | None:
-        """None: it lost to another and did not happen, or nobody knows."""
+        """Returns the comparable answer, or None if the operation lost a conflict or its outcome is unknown."""
         told = operation.told
         if isinstance(told, Reply):
             return told_rows(told.results)
-        assert isinstance(told, StoreError), "it was waited for"
+        assert isinstance(told, StoreError), "the operation has no answer"
         return None if told.info.outcome == UNKNOWN or told.info.retryable else told_error(told)
 
     def _choices(self, case: Case, order: tuple[int, ...]) -> list[tuple[int, ...]]:
-        """The order without those that did not happen; of whom nobody knows, with and without."""
+        """Returns the order without the losers of conflicts, both with and without each unknown outcome."""
         found: list[tuple[int, ...]] = [()]
         for place in order:
             told = case.round[place].told
@@ -243,16 +244,16 @@ class Pairs:
         return found
 
     def _is_allowed(self, case: Case, order: tuple[int, ...]) -> bool:
-        """Nobody stands before one who had been answered when it began."""
+        """Returns whether the order respects real time."""
         for place, behind in enumerate(order):
             if any(case.round[behind].told_at < case.round[before].begun_at for before in order[:place]):
                 return False
         return True
 
     def _serial(self, case: Case, order: tuple[int, ...]) -> tuple[dict[int, frozenset[Told]], Told]:
-        """What each may be told, and what is left, if they come one after the other."""
+        """Runs the transactions serially. Returns the possible answers of each, and the final rows."""
         made = self.serial.run(case.first)
-        assert all(way[0] == "rows" for way in made), f"the serial world refuses {case.first}: {made}"
+        assert all(way[0] == "rows" for way in made), f"the serial store refuses {case.first}: {made}"
         ways = {place: self.serial.run(case.transactions[place]) for place in order}
         (left,) = self.serial.run(case.last)
         return ways, left

@@ -1,6 +1,8 @@
-"""Reads of the past, as clients ask for them: some time ago, at a timestamp that somebody was told, or at one that is
-no past yet, which is waited for or refused. What is told is judged as of every snapshot (history.py, replay.py); also
-that in peace the replicas of each node answer what is closed."""
+"""Generates `as_of` reads at relative times, at known timestamps, and at future ones, which wait or are refused.
+
+Their answers are checked like all snapshots (history.py, replay.py). Once the faults have ended, each node's replicas
+must also serve closed timestamps.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from tests.sim.truth import demand
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
-SHARE = 0.2  # of what only reads
+SHARE = 0.2  # the share of read-only requests that read the past
 AGO = ("-0ms", "-3ms", "-150ms", "-1s")
 AHEAD_MS = (1, 20, 500, 5_000)
 NO_PAST = "22023"
@@ -27,14 +29,14 @@ NEAR = "the past read at replicas"
 
 
 class PastReads:
-    """Draws with a chance of its own."""
+    """Draws reads of the past with its own random generator."""
 
     def __init__(self, simulation: Simulation, seed: str) -> None:
         self.simulation = simulation
         self.rng = random.Random(f"{seed} past")
 
     def takes(self, steps: Steps) -> bool:
-        """True: that reading is one of the past, and was asked."""
+        """Sometimes submits read-only steps as a read of the past, and returns whether it did."""
         if any(word not in READS for word, _ in steps) or self.rng.random() >= SHARE:
             return False
         node, timeout_ms = self.rng.choice(self.simulation.cluster.here()), self.rng.choice((400, 1500, 4000))
@@ -46,7 +48,7 @@ class PastReads:
         self.simulation.send(Operation(number, steps, node, timeout_ms=timeout_ms, as_of=as_of))
 
     def demand_near(self) -> None:
-        """In peace each node's replicas read again what they just read: that is closed."""
+        """Checks that each node's replicas can read again at the closed timestamp of a stale read."""
         simulation = self.simulation
         for node in simulation.cluster.here():
             before = counted[NEAR]
@@ -58,7 +60,7 @@ class PastReads:
                     simulation._run(SECOND // 10)
                 if counted[NEAR] > before:
                     break
-            demand(counted[NEAR] > before, "8 progress", f"n{node} reads no past from its replicas in peace")
+            demand(counted[NEAR] > before, "8 progress", f"n{node}'s replicas serve no past reads after the faults")
 
     def _draw(self) -> str:
         told = [each.told for each in self.simulation.operations if isinstance(each.told, Reply)]

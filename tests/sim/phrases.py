@@ -1,8 +1,7 @@
-"""Messages, records and entries in short words: `Append term=4 prev=12/4 entries=13/4:PrepareTxn n2.1.17 commit=12`.
+"""Formats messages, records and entries: `Append term=4 prev=12/4 entries=13/4:PrepareTxn n2.1.17 commit=12`.
 
-A transaction is named by who minted its id: node, boot, counter; a timestamp in milliseconds since the simulated epoch;
-a ballot as number.node. Nothing here knows single messages: fields are shown by their names and types, so what is new
-is shown, too.
+A transaction is shown as the node, boot and counter of its id, a timestamp in milliseconds since the simulated epoch,
+and a ballot as number.node. Fields are formatted by name and type, so new messages need no code here.
 """
 
 from __future__ import annotations
@@ -22,18 +21,18 @@ from nodes.requests import Fate, Reply
 from tests.sim.world import EPOCH_MS
 
 CAUSES = ("", "not the leader", "wounded", "timed out", "stale", "failed", "ended", "busy", "too late", "behind")
-# Large, or of no use to a reader.
+# These fields are too large or do not help a reader.
 HIDDEN = frozenset((
     "age", "timeout_ms", "clock_ms", "rows", "digest", "result", "data", "boot", "locks", "images", "binding", "table",
     "waited_ms", "status", "incarnations", "statement", "attempt", "roster", "roster_slot",
 ))  # fmt: skip
 TOLD_WHEN_FALSE = frozenset(("granted", "commit", "known", "leads"))
-TIMESTAMPS_FROM = 1 << 50  # no other number is as large, but for ballots
+TIMESTAMPS_FROM = 1 << 50  # only timestamps and ballots are this large
 PAIRS = {"prev_slot": "prev_epoch", "last_slot": "last_epoch", "hint_slot": "hint_epoch"}
 HEX_ID = re.compile(rf"\b[0-9a-f]{{{2 * ids.ID_BYTES}}}\b")
 TEXT_ID = re.compile(rf"\bt[a-z2-7]{{{ids.TEXT_CHARS - 1}}}\b")
-NUMBER_MASK = (1 << 40) - 1  # above it stands the boot
-MOST = 4  # of a list are shown
+NUMBER_MASK = (1 << 40) - 1  # the higher bits hold the boot
+MOST = 4  # the number of list items shown
 
 
 def txn_name(id: bytes) -> str:
@@ -41,7 +40,7 @@ def txn_name(id: bytes) -> str:
 
 
 def with_names(text: str) -> str:
-    """Ids in it are replaced by their names."""
+    """Replaces the transaction ids in the text with their short names."""
     text = HEX_ID.sub(lambda match: txn_name(bytes.fromhex(match[0])), text)
     return TEXT_ID.sub(lambda match: txn_name(ids.from_text(match[0])), text)
 
@@ -51,14 +50,14 @@ def timestamp(ts: int) -> str:
 
 
 def epoch(group: str, number: int) -> str:
-    """A Raft term, or a ballot."""
+    """Formats a Raft term or a Paxos ballot."""
     if group[0] != "c" or number <= ids.MAX_NODE:
         return str(number)
     return "chosen" if number == ballots.CHOSEN else f"{number >> 8}.{ballots.node_of(number)}"
 
 
 def phrase(group: str, message: Any) -> str:
-    """Of a message to a replica of `group`, or of one of its records."""
+    """Formats a message to a replica of `group`, or one of its records."""
     names = message.__struct_fields__
     words = [_field(group, message, name) for name in names if name not in HIDDEN and name not in PAIRS.values()]
     return " ".join(filter(None, [type(message).__name__, *words]))
@@ -106,7 +105,7 @@ def _list(group: str, name: str, values: list[Any] | tuple[Any, ...]) -> str:
 
 
 def entry(group: str, entry: Entry) -> str:
-    """`13/4:EndTxn n2.1.17 commit`, `14/4:Members voters=1,2,3 learners=4`"""
+    """Formats an entry like `13/4:EndTxn n2.1.17 commit` or `14/4:Members voters=1,2,3 learners=4`."""
     return f"{entry.slot}/{epoch(group, entry.epoch)}:{_said(group, entry.data)}"
 
 
@@ -119,7 +118,7 @@ def _said(group: str, data: bytes) -> str:
 
 
 def answer(told: Reply | Fate | StoreError) -> str:
-    """What a client heard."""
+    """Formats the answer to a client."""
     if isinstance(told, StoreError):
         return with_names(f"{told.info.code} ({told.info.outcome}): {told.info.message}")
     if isinstance(told, Fate):

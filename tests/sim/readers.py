@@ -1,8 +1,7 @@
-"""Interactive transactions that only read, also for update: their end writes no entry anywhere.
+"""Generates read-only interactive transactions, including FOR UPDATE. Their commits write no log entry.
 
-Some read at the leader of a shard that is left behind before they come to their end, or of lists, for the checker that
-needs no log (dependencies.py). In peace one is fenced when it is committed, and one while it commits: whoever asks is
-told the same.
+Some read at a shard leader that is isolated before they commit. Others read lists, for dependencies.py. After the
+faults, one is fenced after its commit and one during it, and the fence must agree with the client's answer.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ TOLD_ALIKE = "3 one decision"
 
 
 class Reader(Client):
-    """Of accounts, or of lists."""
+    """A client that only reads accounts or lists."""
 
     def __init__(self, simulation: Simulation, rng: random.Random, number: int) -> None:
         super().__init__(simulation, rng, number)
@@ -46,19 +45,19 @@ class Reader(Client):
         return ("sum", []) if kind < 0.9 else (rng.choice(("pick", "share")), [START + rng.randint(-6, 3)])
 
     def end(self) -> None:
-        """Of one with a script, if it has come that far."""
+        """Commits a scripted reader if it has run its script."""
         if self.steps:
             self._commit()
 
     def _on_end(self, end: Any) -> None:
         if isinstance(end, Reply):
-            demand(not end.commit_ts, TOLD_ALIKE, f"{self.id} only read, and has a commit_ts")
+            demand(not end.commit_ts, TOLD_ALIKE, f"{self.id} only read but has a commit_ts")
             count("interactive transaction that only read committed")
         super()._on_end(end)
 
 
 class ReaderTraffic:
-    """Each has a chance of its own."""
+    """Plans readers, each with its own random generator."""
 
     def __init__(self, simulation: Simulation, seed: str) -> None:
         self.simulation = simulation
@@ -82,7 +81,7 @@ class ReaderTraffic:
         return reader
 
     def read_on(self, node: int, account: int, until: int) -> None:
-        """One at that node reads the account, perhaps another one too, and comes to its end within `until`."""
+        """Begins a reader of the account, and maybe of a second one, at `node`. It commits within `until`."""
         reader = self._reader()
         reader.node = node
         also = reader.rng.sample(range(ACCOUNTS), reader.rng.randint(0, 1))
@@ -92,16 +91,16 @@ class ReaderTraffic:
 
     def fence_in_peace(self) -> None:
         for is_late in (True, False):
-            # A leadership that is given back to the preferred node in between ends what is open there.
+            # A handover to the preferred leader may abort the transaction, so it gets several tries.
             for _ in range(PEACE_TRIES):
                 state = self._fence_one(is_late)
                 count(f"fence of one that only read: {state}")
                 if state == COMMITTED or not is_late:
                     break
-            demand(not is_late or state == COMMITTED, TOLD_ALIKE, f"what only read, in peace, is {state} each time")
+            demand(not is_late or state == COMMITTED, TOLD_ALIKE, f"a reader was {state} each time after the faults")
 
     def _fence_one(self, is_late: bool) -> str:
-        """Who fences it is told what its client is told."""
+        """Fences a reader during or after its commit, checks that both get the same outcome, and returns it."""
         simulation, rng, until = self.simulation, self._rng, self.simulation.sessions.until
         for _ in range(PEACE_TRIES):
             reader = self._reader()
@@ -110,17 +109,17 @@ class ReaderTraffic:
             simulation.cluster.run(SECOND // 2)
             if reader.steps:
                 break
-        until(lambda: bool(reader.steps), "nothing is read in peace")
+        until(lambda: bool(reader.steps), "a read got no answer after the faults")
         reader.end()
         operation = reader.operation
-        assert operation is not None, "it was asked to commit"
+        assert operation is not None, "the reader did not send its commit"
         if is_late:
-            until(lambda: operation.told is not None, "nothing is committed in peace")
+            until(lambda: operation.told is not None, "a commit got no answer after the faults")
         else:
             simulation.cluster.run(rng.randint(0, 6 * MS))
         told = simulation.ask_fate(ids.from_text(reader.id), True, rng.choice(simulation.cluster.here()))
-        until(lambda: bool(told) and operation.told is not None, "no fence is answered in peace")
+        until(lambda: bool(told) and operation.told is not None, "a fence got no answer after the faults")
         state = COMMITTED if isinstance(operation.told, Reply) else ABORTED
         is_same = isinstance(told[0], Fate) and told[0].state == state
-        demand(is_same, TOLD_ALIKE, f"{reader.id} only read and was told {operation.told!r}, and its fence {told[0]!r}")
+        demand(is_same, TOLD_ALIKE, f"the reader {reader.id} got {operation.told!r}, but its fence got {told[0]!r}")
         return state

@@ -1,7 +1,6 @@
-"""What is seen of a run, step by step, for a chart of it (chart.py): messages, lives, syncs, leaders, what was chosen,
-the weather, what clients asked and were told.
+"""Records a run for chart.py: messages, crashes, syncs, leaders, chosen entries, faults, requests and answers.
 
-A recorder looks on from outside and changes nothing: with and without it a run is the same.
+A recorder only observes. A run is identical with and without one.
 """
 
 from __future__ import annotations
@@ -22,14 +21,17 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 UP, DOWN, PAUSED = "up", "down", "paused"
-LATE = 2 * MS  # usual delays are below
+LATE = 2 * MS  # normal delays are shorter
 QUIET = ("Heartbeat", "HeartbeatReply")
 
 
 @dataclass(frozen=True)
 class Step:
-    """`node` 0: of no node. `to`: a message's receiver, 0: it is none; `group` is then what it is about. `marks`: what
-    went wrong with it. `lanes`: each node's state. `sign`: one character for the node's column."""
+    """One line of the chart.
+
+    `node` is 0 if the step belongs to no node. A message has its receiver in `to`, its target in `group` and its faults
+    in `marks`. `lanes` has each node's state, and `sign` is the character for the node's column.
+    """
 
     at: int
     lanes: tuple[str, ...]
@@ -48,14 +50,14 @@ def target(code: int) -> str:
 
 
 class Recorder:
-    """`attach` it to a simulation before that runs; `steps` are all that was seen."""
+    """Collects `steps`. Call `attach` before the simulation runs."""
 
     def __init__(self) -> None:
         self.steps: list[Step] = []
-        self._newest: dict[tuple[int, int], int] = {}  # when what came last from one node to another was sent
+        self._newest: dict[tuple[int, int], int] = {}  # (sender, receiver) -> latest send time of a delivered frame
         self._leaders: dict[str, tuple[int, int]] = {}  # group -> epoch, node
         self._chosen: dict[str, int] = {}
-        self._open: list[tuple[Operation, int]] = []  # and how many attempts of it have been seen
+        self._open: list[tuple[Operation, int]] = []  # unanswered operations, with the number of attempts seen
         self._seen = 0  # operations
         self._weather: dict[str, Any] = {}
 
@@ -76,7 +78,7 @@ class Recorder:
         timeline.at = watched  # type: ignore[method-assign]
         self._weather = dataclasses.asdict(self._cluster.weather)
 
-    # -- told by those who do it
+    # -- events that the simulation reports
 
     def say(self, words: str, node: int = 0, sign: str = "*") -> None:
         event = self._simulation.schedule.current
@@ -92,7 +94,7 @@ class Recorder:
         self._keep("synced " + "; ".join(words), node, sign="s")
 
     def arrives(self, sender: int, peer: int, data: bytes, sent: int, mark: str) -> None:
-        """`mark` "": the first copy. What does not arrive after all is told by `loses`."""
+        """Records a delivered frame. `mark` is "" for its first copy."""
         delay = self._cluster.timeline.now - sent
         marks = [mark] if mark else []
         if delay > LATE:
@@ -121,7 +123,7 @@ class Recorder:
         lives = [node.life for node in self._cluster.nodes.values()]
         return tuple(DOWN if life is None else PAUSED if life.is_paused else UP for life in lives)
 
-    # -- seen after each step of the run
+    # -- state that is polled after each step
 
     def _look(self) -> None:
         self._look_at_leaders()
@@ -142,7 +144,7 @@ class Recorder:
                 self._keep(f"leads {name} in epoch {phrases.epoch(name, epoch)}", node, sign="L")
         for name, (_, node) in self._leaders.items():
             if name not in led:
-                self._keep(f"no longer leads {name}, and nobody does", node, sign="l")
+                self._keep(f"stops leading {name}, which now has no leader", node, sign="l")
         self._leaders = led
 
     def _look_at_logs(self) -> None:
@@ -176,7 +178,7 @@ class Recorder:
 
 
 def _weather_text(value: Any) -> str:
-    """Cuts as `n1>n2`, with the group if only its replicas do not hear."""
+    """Formats a field of the weather. A cut is `n1>n2`, followed by the group if it affects only one."""
     if not value:
         return "none"
     if not isinstance(value, set):

@@ -1,8 +1,8 @@
-"""A node is replaced by a new one in the middle of a run, as an operator would: it is let in, and an order is given; or
-it is removed first, and the new one, let in later, has to bring every group its replica again.
+"""Replaces a node in the middle of a run, as an operator would.
 
-Mostly the old one is dead for good, or dies of something else meanwhile; gateways lose the order, and it is given
-again. In the end nothing may be left of the old node, and every group must have all its replicas.
+Either the new node is added first, or the old one is removed first and the new one restores the missing replicas. The
+old node is often dead for good, or crashes meanwhile. Gateways may lose an order, so it is repeated. In the end no
+group may contain the old node, and every group must have all its replicas.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ASK_AGAIN = 400 * MS
 
 
 class Replacing:
-    """`plan` may do nothing; `why_not_done` says what of it is not carried out yet, in peace."""
+    """`plan` schedules the replacement. After the faults, `why_not_done` describes what is still missing."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
@@ -54,7 +54,7 @@ class Replacing:
         self._give()
 
     def _give(self) -> None:
-        """The order that is due, at any node; again until it is written down."""
+        """Sends the next order to a random node, and repeats it until it is recorded."""
         cluster, rng = self.simulation.cluster, self.simulation.schedule.rng
         if not self._orders:
             return
@@ -81,12 +81,12 @@ class Replacing:
 
     def why_not_done(self) -> str:
         if self._orders:
-            return f"{self._orders[0]} is not written down"
+            return f"{self._orders[0]} is not recorded yet"
         for driver in self.simulation.cluster.drivers():
             for name, members in driver.placement.all_members().items():
                 for node in self.going:
                     if node in members.all:
-                        return f"n{driver.node} takes n{node} for a member of {name}"
+                        return f"n{driver.node} still lists n{node} as a member of {name}"
                 if len(members.voters) != len(driver.placement.founded[name]):
-                    return f"n{driver.node} takes {members.voters} for the voters of {name}"
+                    return f"n{driver.node} lists {members.voters} as the voters of {name}"
         return ""

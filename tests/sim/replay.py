@@ -1,14 +1,11 @@
-"""Snapshots are repeatable for ever: what a read was answered at its timestamp is asked again later, and elsewhere.
+"""Checks that snapshots are repeatable, by reading them again later and elsewhere.
 
-It is asked again at the same timestamp through any node's gateway, while things go wrong and in peace: of whoever leads
-the shard then, the same leader or another one, of its old life or a new one. At the end every replica's engine is asked
-directly, if it has applied as much as the leader had, and so is a store made of a copy, as one that is sent to a
-laggard or restored.
+A read is repeated at its timestamp through a random gateway, during and after the faults. By then the shard's leader
+may have changed or restarted. At the end, the read also runs directly on every replica that has applied enough, and on
+a copy of a store like those that laggards receive.
 
-*Invariants checked*: 5, the same rows or SnapshotTooOld, and that only where the horizon has passed.
-*Left out*: the order of rows that no ORDER BY settles.
-
-See docs/architecture/14-invariants.md.
+*Invariant checked* (5 in docs/architecture/14-invariants.md): the read returns the same rows, or SnapshotTooOld if the
+horizon has passed it. The order of rows is not compared.
 """
 
 from __future__ import annotations
@@ -46,8 +43,11 @@ TIMEOUT_MS = 2_000
 
 @dataclass(eq=False)
 class Read:
-    """What was answered. `slots`: a replica that has applied so much of a shard's log has seen what the leader had;
-    `served`: who led each shard then, as (epoch, node, boot)."""
+    """An answered snapshot read.
+
+    `slots` has the slot that a replica of each shard must have applied to see the same data. `served` has each shard's
+    leader at the time, as (epoch, node, boot).
+    """
 
     ts: int
     parts: dict[str, list[Fragment]]
@@ -57,20 +57,20 @@ class Read:
 
 
 class Replays:
-    """`on_start` hears of each life; some reads are asked again at a random time, others by `check_at_end`."""
+    """Records the reads of each process. Some are repeated at a random time, and others by `check_at_end`."""
 
-    cluster: Cluster  # known from the first life on
+    cluster: Cluster  # set by the first `on_start`
 
     def __init__(self, truth: Truth, rng: random.Random) -> None:
         self.truth, self.rng = truth, rng
         self.reads: list[Read] = []
         self.answered = 0
 
-    # -- what was answered
+    # -- recording reads
 
     def on_start(self, life: Life) -> None:
         driver, self.cluster = life.driver, life.node.cluster
-        assert driver is not None, "a life that starts has a driver"
+        assert driver is not None, "a running node has a driver"
         begin = driver.gateway.reads.begin
 
         def watched(
@@ -109,7 +109,7 @@ class Replays:
         ]
         return max(led, default=(0, 0, 0))
 
-    # -- asked again, as a gateway asks
+    # -- repeating reads through a gateway
 
     def ask(self, read: Read, node: int) -> None:
         life = self.cluster.nodes[node].life
@@ -138,7 +138,7 @@ class Replays:
             return
         self.answered += 1
         told = phrases.answer(error) if error is not None else "answered"
-        self.cluster.say(f"snapshot at {phrases.timestamp(read.ts)}, asked again, is told {told}", asked, "<")
+        self.cluster.say(f"repeated snapshot at {phrases.timestamp(read.ts)}: {told}", asked, "<")
         who = f"n{asked}"
         if error is not None or stale >= 0:
             self._demand_too_old(read, list(read.parts), who, error)
@@ -154,10 +154,10 @@ class Replays:
             else:
                 count("snapshot repeated at its leader")
 
-    # -- asked again, of the stores themselves
+    # -- repeating reads on the stores
 
     def check_at_end(self, run: Callable[[int], None]) -> None:
-        """In peace. `run(duration)` lets time pass."""
+        """Repeats a sample of the reads after the faults. `run(duration)` advances the time."""
         chosen = self.rng.sample(self.reads, min(MOST_AT_END, len(self.reads)))
         before = self.answered
         for read in chosen:
@@ -166,7 +166,7 @@ class Replays:
             if self.answered - before >= len(chosen):
                 break
             run(100 * MS)
-        demand(self.answered - before >= len(chosen), "8 progress", "a snapshot is not repeated in peace")
+        demand(self.answered - before >= len(chosen), "8 progress", "a repeated snapshot got no answer")
         for driver in self.cluster.drivers():
             for group in driver.groups.values():
                 self._check_replica(driver, group, chosen)
@@ -184,7 +184,7 @@ class Replays:
                     count("snapshot read in a store taken over")
 
     def _check_copies(self, chosen: list[Read]) -> None:
-        """Each shard's store is copied at one node, as for a laggard, and opened as one that was restored."""
+        """Copies one store of each shard, as for a laggard, and repeats the reads on the installed copy."""
         stores = SimStores(random.Random(0))
         replicas = [group for driver in self.cluster.drivers() for group in driver.groups.values()]
         for name in sorted({name for read in chosen for name in read.parts}):
@@ -202,7 +202,7 @@ class Replays:
         stores.close()
 
     def _check_store(self, read: Read, name: str, engine: SqliteEngine, who: str) -> None:
-        """What the leader does with a question, without the leader."""
+        """Runs the read directly on an engine, in the way that a leader does."""
         try:
             fits = all(
                 engine.check_version(table, version, read.ts)
@@ -218,17 +218,17 @@ class Replays:
         else:
             self._demand_same(read, name, rows, who)
 
-    # -- what must hold
+    # -- checks
 
     def _demand_same(self, read: Read, name: str, rows: list[ShardRows], who: str) -> None:
         then, now = (_comparable(each) for each in (read.rows[name], rows))
         demand(then == now, SAME, f"{name} at {read.ts}: {then} before, {now} from {who}")
 
     def _demand_too_old(self, read: Read, names: list[str], who: str, error: StoreError | None) -> None:
-        """Without an error: the table's definition of then is not known any more."""
+        """Checks that the horizon has passed a refused read. No `error` means that its table definition is gone."""
         right = error is None or isinstance(error, SnapshotTooOld)
         horizon = max(self.truth.shards[name].marks.horizon for name in names)
-        words = f"{names} at {read.ts}: answered before, and {who} says {error!r}; the horizon is {horizon}"
+        words = f"{names} at {read.ts} was readable before, but {who} reports {error!r}; the horizon is {horizon}"
         demand(right and horizon > read.ts, SAME, words)
         count("snapshot too old to be repeated")
 

@@ -1,4 +1,4 @@
-"""What one simulated run gave, and the command that replays it."""
+"""The result of one simulated run, and the command that replays it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from tests.sim.schedule import Event, Number, numbers_text
 
 @dataclass
 class Report:
-    """What a run gave. `violation` "": none; `invariant` is its first words. `asked`: the profile that was asked for,
-    "": none."""
+    """`violation` is "" for a sound run, and else starts with `invariant`. `asked` is the requested profile or ""."""
 
     seed: int
     asked: str
@@ -22,12 +21,12 @@ class Report:
     violation: str = ""
     committed: int = 0
     reached: Counter[str] = field(default_factory=Counter)  # see coverage.py
-    events: list[Event] = field(default_factory=list)  # as far as any were planned
+    events: list[Event] = field(default_factory=list)  # all events planned before the run ended
     ended_at: int = 0  # virtual time
 
     @property
     def command(self) -> str:
-        """Replays it."""
+        """Returns the command that replays the run."""
         profile = f" --profile {self.asked}" if self.asked else ""
         without = f" --without {numbers_text(self.without)}" if self.without else ""
         return f"python -m tests.sim --seed {self.seed}{profile}{without}"

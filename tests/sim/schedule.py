@@ -1,11 +1,10 @@
-"""What is planned for a run: numbered events, each with a chance of its own, any of which may be left out.
+"""Plans a run as numbered events. Each has its own random numbers, so any of them can be left out.
 
-An event that is planned from within another one is a part of it: 7.2 is the second part of 7. All who plan and do share
-the one `rng`, which is seeded anew for the while of each event by the run's seed and the event's number.
+An event that another event plans is a part of it: 7.2 is the second part of 7. All events share one `rng`, which is
+reseeded for each event from the run's seed and the event's number.
 
-*Invariants*: what an event draws depends on nothing but the seed, its number and what it finds: not on the events
-before it, nor on whether they are left out. Numbers are given in the order of planning, and nothing is planned by what
-a run has come to, but for parts.
+*Invariants*: an event's draws depend only on the seed, its number and the state that it finds. Earlier events and their
+omission do not affect them. Events are numbered in planning order, and only parts depend on the course of a run.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from tests.sim.timeline import SECOND, Timeline
 
 Number = tuple[int, ...]
 
-MOST = 10_000  # events of a run, parts of an event
+MOST = 10_000  # the limit on events in a run, and on parts of an event
 
 
 @dataclass(eq=False)
 class Event:
-    """`what` in words; `came`: what was seen while it was done."""
+    """`what` describes the event, and `came` lists the effects that were recorded while it ran."""
 
     number: Number
     due: int
@@ -38,7 +37,7 @@ class Event:
 
 
 class Schedule:
-    """`at` plans an event, `later` a step of the one under way, which is not left out alone."""
+    """`at` plans an event. `later` plans a step of the current event, which cannot be left out separately."""
 
     def __init__(self, timeline: Timeline, rng: random.Random, seed: str, without: Iterable[Number] = ()) -> None:
         self.rng = rng
@@ -51,7 +50,7 @@ class Schedule:
         self._planned = 0
 
     def begin(self, part: str) -> None:
-        """The run comes to a part of it that draws outside events: a chance of its own for that, too."""
+        """Reseeds `rng` for a phase of the run that draws numbers outside of events."""
         self.rng.seed(f"{self._seed} {part}")
 
     def at(self, delay: int, what: str, then: Callable[[], None]) -> None:
@@ -62,13 +61,13 @@ class Schedule:
 
     def later(self, delay: int, then: Callable[[], None]) -> None:
         event = self.current
-        assert event is not None, "a step is planned by an event"
+        assert event is not None, "only an event can plan a step"
         event.steps += 1
         chance = f"{number_text(event.number)} step {event.steps}"
         self._timeline.at(delay, lambda: self._do(event, chance, then))
 
     def own_number(self) -> int:
-        """Of the event under way: the same whatever is left out, and no other event's."""
+        """Returns a unique integer for the current event, which is the same whatever is left out."""
         assert self.current is not None, "only events have numbers"
         number = 0
         for part in self.current.number:
@@ -78,10 +77,10 @@ class Schedule:
     def _next_number(self) -> Number:
         if self.current is None:
             self._planned += 1
-            assert self._planned < MOST, "own numbers of so many events are not apart"
+            assert self._planned < MOST, "too many events for unique numbers"
             return (self._planned,)
         self.current.parts += 1
-        assert self.current.parts < MOST, "own numbers of so many parts are not apart"
+        assert self.current.parts < MOST, "too many parts for unique numbers"
         return (*self.current.number, self.current.parts)
 
     def _do(self, event: Event, chance: str, then: Callable[[], None]) -> None:
@@ -94,7 +93,7 @@ class Schedule:
         self.rng.setstate(state)
 
 
-# -- numbers in words: "3,7.1-7.4,12-80"
+# -- event numbers as text: "3,7.1-7.4,12-80"
 
 
 def number_text(number: Number) -> str:
@@ -102,7 +101,7 @@ def number_text(number: Number) -> str:
 
 
 def numbers_text(numbers: Iterable[Number]) -> str:
-    """Neighbours as a range."""
+    """Formats the numbers, joining consecutive ones into ranges."""
     ranges: list[tuple[Number, Number]] = []
     for number in sorted(numbers):
         if ranges and (*ranges[-1][1][:-1], ranges[-1][1][-1] + 1) == number:
@@ -113,13 +112,13 @@ def numbers_text(numbers: Iterable[Number]) -> str:
 
 
 def numbers_of(text: str) -> frozenset[Number]:
-    """ValueError for what is none."""
+    """Parses the output of `numbers_text`, or raises ValueError."""
     numbers: set[Number] = set()
     for each in filter(None, text.split(",")):
         first, _, last = each.partition("-")
         begin, end = _number_of(first), _number_of(last or first)
         if begin[:-1] != end[:-1] or begin > end:
-            raise ValueError(f"{each} is no range of numbers")
+            raise ValueError(f"{each} is not a range of numbers")
         numbers.update((*begin[:-1], number) for number in range(begin[-1], end[-1] + 1))
     return frozenset(numbers)
 

@@ -1,7 +1,7 @@
-"""Small tables and the statements that meet on them, drawn: types, composite keys, CHECK, DEFAULT, NOT NULL.
+"""Draws small tables with various types, composite keys, CHECK, DEFAULT and NOT NULL, and statements on them.
 
-The domains are small, so that transactions find, miss and violate each other's rows; a table's rows lie on one shard or
-on several. Every statement is one that the product answers; many end in an error of their own.
+The domains are small, so that transactions often touch or violate each other's rows. A table's rows are on one shard or
+on several. The store supports every statement, but many fail with an ordinary SQL error.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from typing import NamedTuple
 from nodes.requests import Statement
 from tests.sim.operations import shard_of
 
-KEYS = 4  # values that a key column takes
+KEYS = 4  # the number of values of a key column
 
 
 @dataclass
 class Table:
-    """`keys` are columns of the primary key with the values they take, in its order; `shard_by` some of them; `numbers`
-    are the columns that are counted up and down, `words` the others with their values."""
+    """A random table.
+
+    `keys` maps the primary key columns, in order, to their values, and `shard_by` is a subset of them. `numbers` are
+    the counter columns. `words` maps the remaining columns to their values.
+    """
 
     name: str
     sql: str
@@ -34,13 +37,13 @@ class Table:
 
 
 class Condition(NamedTuple):
-    """`named`: the key columns that it names, with their values."""
+    """A WHERE clause. `named` maps the key columns that it constrains to their values."""
 
     text: str
     named: dict[str, str]
 
 
-# Of a key column: its type and how its values are written.
+# Maps each type of key column to the format of its literals.
 _KEY_TYPES = {
     "BIGINT": "{}", "INT": "{}", "TEXT": "'key {}'", "UUID": "'00000000-0000-4000-8000-00000000000{}'",
     "DOUBLE PRECISION": "{}.5", "BYTEA": "'\\x0{}'", "TIMESTAMPTZ": "'2026-01-0{}T00:00:00Z'",
@@ -77,7 +80,7 @@ def draw_table(rng: random.Random, name: str, shards: int) -> Table:
     words = {f"w{i}": rng.choice(list(_WORDS)) for i in range(rng.randint(0, 1))}
     columns += [f"{column} {kind.format(0)}" for column, kind in words.items()]
     shard_by = ["k0", "k1"] if width > 1 and rng.random() < 0.2 else ["k0"]
-    if width > 1 and rng.random() < 0.25:  # then a prefix of the key names no shard
+    if width > 1 and rng.random() < 0.25:  # then a key prefix does not determine the shard
         keys = {column: keys[column] for column in rng.sample(list(keys), width)}
     sql = (
         f"CREATE TABLE {name} ({', '.join(columns)}, PRIMARY KEY ({', '.join(keys)})) SHARD BY ({', '.join(shard_by)})"
@@ -87,14 +90,14 @@ def draw_table(rng: random.Random, name: str, shards: int) -> Table:
 
 
 class Author:
-    """Writes statements on some tables."""
+    """Generates statements on the given tables."""
 
     def __init__(self, rng: random.Random, tables: list[Table]) -> None:
         self.rng = rng
         self.tables = tables
 
     def rows(self) -> list[Statement]:
-        """What the tables hold at the beginning: half of all keys; numbers that any CHECK lets in."""
+        """Returns the INSERTs for the initial rows: up to half of all keys, with numbers that pass every CHECK."""
         found = []
         for table in self.tables:
             every: list[list[str]] = [[]]
@@ -108,7 +111,7 @@ class Author:
         return found
 
     def transaction(self) -> list[Statement]:
-        """One statement or two; of two often a read before a write, perhaps of the other table."""
+        """Returns one or two statements, often a read and then a write, possibly on different tables."""
         rng = self.rng
         if rng.random() < 0.4:
             return [self._any(rng.choice(self.tables))]
@@ -117,7 +120,7 @@ class Author:
         return [self._any(rng.choice(self.tables)), self._any(rng.choice(self.tables))]
 
     def transactions(self, count: int) -> list[list[Statement]]:
-        """So many; often two read by a condition and write by the other's, or both by the same."""
+        """Returns `count` transactions. Often two of them each write where the other reads."""
         table = self.rng.choice(self.tables)
         if len(table.keys) > 1 and self.rng.random() < 0.3:
             return [*self._phantoms(table), *(self.transaction() for _ in range(count - 2))]
@@ -128,8 +131,10 @@ class Author:
         return [first, second, *rest[2:]] if self.rng.random() < 0.6 else rest
 
     def _phantoms(self, table: Table) -> list[list[Statement]]:
-        """Two count what begins with the first columns of a key, and each adds a row: where the other one has counted,
-        or where itself has, so that those of two prefixes have nothing to do with each other."""
+        """Returns two transactions that each count the rows under a key prefix and insert a row.
+
+        Each inserts under the other's prefix, or under its own. In that case different prefixes do not conflict.
+        """
         rng, names = self.rng, list(table.keys)
         width = rng.randint(1, len(names) - 1)
         one = [self._value(table, column) for column in names[:width]]
@@ -148,7 +153,7 @@ class Author:
         return self._select(table) if self.rng.random() < 0.25 else self._write(table)
 
     def _write(self, table: Table, where: Condition | None = None) -> Statement:
-        """By a condition that is given, mostly a new row, for which nothing has been locked yet."""
+        """Returns a write. With `where`, it is usually an INSERT, whose new row has no lock yet."""
         kinds = (self._insert, self._insert, self._update, self._update, self._update, self._delete)
         if where is not None and self.rng.random() < 0.7:
             kinds = (self._insert,)
@@ -165,7 +170,7 @@ class Author:
         return str(self.rng.randint(-1, 4))
 
     def _insert(self, table: Table, where: Condition) -> Statement:
-        """With the key that the condition names, if it names one."""
+        """Returns an INSERT that uses the condition's key values, if it has any."""
         rng = self.rng
         columns = [*table.keys, *(c for c in table.columns if c not in table.keys and rng.random() < 0.7)]
         rows = [
@@ -205,7 +210,7 @@ class Author:
         return Statement(f"SELECT {what} FROM {table.name}{where.text}{tail}")
 
     def _where(self, table: Table) -> Condition:
-        """By the full key, by its first columns, by those of the shard key, by what rows hold, or none."""
+        """Draws a condition on the full key, a key prefix, the shard key or another column, or no condition."""
         rng = self.rng
         parts = ("prefix", "prefix", "prefix", "shard") if len(table.keys) > 1 else ("key",)
         kind = rng.choice(("key", *parts, "number", "number", "any", "none"))
@@ -219,7 +224,7 @@ class Author:
         return Condition(f" WHERE {column} {rng.choice(('=', '<', '>='))} {rng.randint(0, 3)}", {})
 
     def _by_key(self, table: Table, kind: str) -> Condition:
-        """Columns that equal a value, or one of two; behind a prefix perhaps a range."""
+        """Compares key columns with one or two values. A prefix may be followed by a range."""
         rng, names = self.rng, list(table.keys)
         if kind != "key":
             names = table.shard_by if kind == "shard" else names[: rng.randint(1, len(names) - 1)]
@@ -236,11 +241,11 @@ class Author:
         return Condition(" WHERE " + " AND ".join(texts), named)
 
     def _fails_on_some(self, table: Table) -> str:
-        """Rows that hold a 0; an error is an answer too, and may come of no row that is not locked."""
+        """Returns a condition that fails on rows with a 0. An error reveals data, so only locked rows may cause it."""
         return f"2 / {self.rng.choice(table.numbers)} >= 0"
 
     def _named_again(self, table: Table, named: dict[str, str]) -> list[str]:
-        """A column that equals a value may have to equal another one, too, or what nothing equals."""
+        """Sometimes constrains a column a second time: to the same value, to other values, or to NULL."""
         column = self.rng.choice(list(named))
         again = f"{column} IN ({self._value(table, column)}, {self._value(table, column)})"
         same, nothing = f"{column} = {named[column]}", f"{column} IN (NULL, NULL)"

@@ -1,8 +1,7 @@
-"""A serial world of the product's own SQL: one transaction after the other, on engines of one process, no cluster.
+"""Runs transactions one after another with the product's SQL layer, on engines in one process.
 
-What a transaction may be told here is a set: of an error on several shards any may be the first to arrive.
-
-*Left out*: locks, logs, coordinators, everything that makes it concurrent; that is what is compared with this.
+A transaction has a set of possible answers, because any shard's error may arrive first.
+*Left out*: locks, logs and coordinators. This store is the reference against which they are checked.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from nodes.storage.sqlite import SqliteEngine
 from tests.sim.stores import stopped_clock
 
 Told = tuple[Any, ...]
-"""Comparable: ("rows", …) for what each statement gave, or ("error", sqlstate, statement)."""
+"""A comparable answer: ("rows", …) with each statement's result, or ("error", sqlstate, statement)."""
 NOTHING = frozenset[Told]()
-_ROW_LOCKS = re.compile(" FOR (UPDATE|SHARE)$")  # of no use to who is alone
+_ROW_LOCKS = re.compile(" FOR (UPDATE|SHARE)$")  # a serial execution needs no row locks
 
 
 class SerialStore:
@@ -44,7 +43,7 @@ class SerialStore:
             engine.close()
 
     def run(self, statements: list[Statement]) -> frozenset[Told]:
-        """Carries it out if it can be; what its client may be told, in one of these ways."""
+        """Runs the transaction, commits it if it succeeds, and returns its possible answers."""
         bounds: list[Bound] = []
         for number, statement in enumerate(statements):
             try:
@@ -94,5 +93,5 @@ def told_error(error: StoreError, number: int = -1) -> Told:
 
 
 def told_rows(results: list[Result]) -> Told:
-    """Rows in any order: which comes first is not what is asked here."""
+    """Returns the results in a form that ignores the order of rows."""
     return "rows", *((each.row_count, tuple(sorted(repr(list(row)) for row in each.rows))) for each in results)

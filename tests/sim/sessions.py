@@ -1,8 +1,8 @@
-"""Interactive transactions: one thing asked after the other, at any node, by clients who read and then write what they
-make of it, go back to savepoints, ask again when an answer is lost, and sometimes leave. (Who only reads: readers.py.)
+"""Generates interactive transactions. readers.py generates the read-only ones.
 
-What stood when it was committed is one operation of the history: its statements, in order, gave what its client was
-told (history.py).
+Clients send their requests to any node. They write values based on their reads, roll back to savepoints, resend
+requests whose answers were lost, and sometimes disappear. The statements that remain at the commit form one operation
+of the history, which history.py checks against the client's answers.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS = 1_500
 NAMES = ("a", "b")
-VERBS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVE: "saves", BACK_TO: "goes back to"}
+VERBS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVE: "saves", BACK_TO: "rolls back to"}
 NOT_OPEN, NOT_AVAILABLE = "25P01", "55P03"
 MOST_CLAIMED = 3
 OLD_MS = 12_000
 FENCED = "8 progress of the fenced"
-LOOKS = 100  # fifty milliseconds apart
-FENCE_LOOKS = 10  # far below the idle time that would end it too
+LOOKS = 100  # polls, 50 ms apart
+FENCE_LOOKS = 10  # far shorter than the idle timeout, which would also end the transaction
 PAUSES = (0, 0, 2 * MS, 20 * MS, 300 * MS)
 
 
 class SessionTraffic:
-    """Each has a chance of its own, so that one more or less changes no other."""
+    """Plans clients. Each has its own random generator, so that leaving one out changes no other."""
 
     def __init__(self, simulation: Simulation, seed: str) -> None:
         self.simulation = simulation
         self.seed = seed
         self.begun = 0
-        self.is_over = False  # in peace who is open comes to its end: others need the locks
+        self.is_over = False  # after the faults, open transactions finish because others need their locks
         self.clients: list[Client] = []
         self._meddler = random.Random(f"{seed} fates of sessions")
 
@@ -68,33 +68,31 @@ class SessionTraffic:
         return Client(self.simulation, random.Random(f"{self.seed} session {self.begun}"), self.begun)
 
     def _meddle(self) -> None:
-        """Somebody asks for the fate of one, open or not, or fences it."""
+        """Asks for the fate of a recent transaction, open or not, or fences it."""
         rng, known = self._meddler, [each.id for each in self.clients if each.id]
         if known:
             here = self.simulation.cluster.here()
             self.simulation.ask_fate(ids.from_text(rng.choice(known[-3:])), rng.random() < 0.2, rng.choice(here))
 
     def meddle_soon(self, txn: bytes) -> None:
-        """Somebody asks for the fate of one while it is decided."""
+        """Sometimes asks for a transaction's fate while it is being decided."""
         if self._meddler.random() < 0.6:
             node, delay = self._meddler.choice(self.simulation.cluster.here()), self._meddler.randint(1_000, 12_000)
             ask = partial(self.simulation.ask_fate, txn, False, node)
             self.simulation.cluster.timeline.at(delay, ask)
 
     def fence_one(self) -> None:
-        """In peace: one that holds a lock is open, until it is fenced; then its locks are free, and it is told so."""
+        """Checks after the faults that a transaction with a lock is active until a fence promptly aborts it."""
         client = self._client()
         client.script = [("add", [0, 1])]
         client.begin()
-        self.until(lambda: len(client.steps) == 1, "an interactive transaction is not begun in peace")
+        self.until(lambda: len(client.steps) == 1, "an interactive transaction did not start after the faults")
         txn = ids.from_text(client.id)
         for fence, state in ((False, ACTIVE), (True, ABORTED)):
             told = self.simulation.ask_fate(txn, fence, self._meddler.choice(self.simulation.cluster.here()))
-            self.until(lambda told=told: bool(told), "no fate is told in peace")  # type: ignore[misc]
+            self.until(lambda told=told: bool(told), "a fate request got no answer")  # type: ignore[misc]
             found = told[0].state if isinstance(told[0], Fate) else told[0]
-            demand(
-                found == state, FENCED, f"{txn.hex()} is open, or was fenced then, and is told {found!r}, not {state}"
-            )
+            demand(found == state, FENCED, f"the fate of {txn.hex()} is {found!r} but should be {state}")
         drivers = self.simulation.cluster.drivers
         words = f"{txn.hex()} is open after its fence"
         self.until(lambda: not any(txn in each.gateway.sessions.open for each in drivers()), words, FENCE_LOOKS)
@@ -108,7 +106,7 @@ class SessionTraffic:
 
 
 class Client:
-    """One of them, from its beginning to what it was told of its end."""
+    """Runs one interactive transaction from its begin to its final answer."""
 
     def __init__(self, simulation: Simulation, rng: random.Random, number: int) -> None:
         self.simulation, self.rng, self.number = simulation, rng, number
@@ -116,16 +114,16 @@ class Client:
         self.begun_at = 0
         self.node = rng.choice(simulation.cluster.here())
         self.seq = self.answered = 0
-        self.left = rng.randint(1, 5)  # things to do before the end
-        # It comes to its end when the transaction is as old as one may be.
+        self.left = rng.randint(1, 5)  # requests to send before the end
+        # A slow client finishes just as its transaction reaches the maximum age.
         self.is_slow = rng.random() < 0.05 and simulation.cluster.constants.interactive_lives_ms <= OLD_MS
         self.steps: Steps = []
         self.results: list[Result] = []
-        self.saved: dict[str, int] = {}  # savepoint -> how many steps stand
+        self.saved: dict[str, int] = {}  # savepoint -> the number of steps before it
         self.looked: dict[int, int] = {}
         self.hot = rng.sample(range(ACCOUNTS), 3)
         self.operation: Operation | None = None
-        self.script: Steps = []  # these alone, and then it waits
+        self.script: Steps = []  # if set, the client runs only these steps and then waits
 
     def begin(self) -> None:
         life = self.simulation.cluster.nodes[self.node].life
@@ -144,7 +142,7 @@ class Client:
 
         life.do(ask)
 
-    # -- what comes next
+    # -- choosing the next request
 
     def _pause(self) -> None:
         if self.script:
@@ -157,7 +155,7 @@ class Client:
         self.simulation.cluster.timeline.at(pause, self._next)
 
     def _slow_pause(self) -> int:
-        """A look every two seconds, and the end within a few milliseconds of the oldest age."""
+        """Returns a pause of two seconds, or the pause that ends within milliseconds of the maximum age."""
         cluster = self.simulation.cluster
         left = self.begun_at + cluster.constants.interactive_lives_ms * MS - cluster.timeline.now
         if left < 3 * SECOND:
@@ -219,7 +217,7 @@ class Client:
         simulation.sessions.meddle_soon(operation.txns[0])
         self._ask(COMMIT)
 
-    # -- asked and answered
+    # -- requests and answers
 
     def _ask(self, verb: int, steps: Steps | None = None, name: str = "") -> None:
         self.seq += 1
@@ -227,7 +225,7 @@ class Client:
         self._send(Within(0, self.id, verb, self.seq, statements, name, TIMEOUT_MS), steps or [], 3)
 
     def _send(self, message: Within, steps: Steps, tries: int) -> None:
-        """At its node, or another one; again when no answer comes."""
+        """Sends the request to the client's node or to a random one, and resends it if no answer comes."""
         cluster = self.simulation.cluster
         node = self.node if self.rng.random() < 0.6 else self.rng.choice(cluster.here())
         life = cluster.nodes[node].life
@@ -253,7 +251,7 @@ class Client:
             return
         if isinstance(end, Unavailable) and not end.info.detail.get("age"):
             count("node of an interactive transaction not reached")
-            return  # as if nothing was heard: it is asked again, perhaps elsewhere
+            return  # this counts as no answer, so the request is resent, maybe to another node
         self.answered = message.seq
         words = phrases.answer(end) if isinstance(end, StoreError) else "answered"
         self.simulation.cluster.say(f"session {self.number} is told {words}", node, "<")
@@ -293,7 +291,7 @@ class Client:
         self.looked.clear()
 
     def _on_error(self, error: StoreError) -> None:
-        """A statement failed: back to a savepoint, if there is one. Or all of it is over."""
+        """Rolls back to a savepoint after a failed statement if possible. Otherwise the transaction ends."""
         if error.info.sqlstate == NOT_AVAILABLE:
             count("row that NOWAIT did not wait for")
         if error.info.sqlstate in ("23514", "02000", "23505", NOT_AVAILABLE) and self.saved and self.left > 0:
@@ -306,11 +304,11 @@ class Client:
 
     def _on_end(self, end: Any) -> None:
         operation, simulation = self.operation, self.simulation
-        assert operation is not None, "who commits is an operation"
+        assert operation is not None, "a committing client has an operation"
         operation.told_at = simulation.cluster.timeline.now
         if isinstance(end, StoreError) and end.info.sqlstate == NOT_OPEN and end.info.outcome == UNKNOWN:
             count("interactive transaction that nobody knows any more")
-            return  # as if it had heard nothing
+            return  # this counts as no answer
         if isinstance(end, Reply):
             count("interactive transaction committed")
             end = Reply(end.id, end.state, end.commit_ts, 1, end.shards, self.results, end.ts)
@@ -320,6 +318,6 @@ class Client:
 
 
 def _known(step: tuple[str, list[Any]], result: Result) -> tuple[str, list[Any]]:
-    """A claim is judged by the rows that it gave."""
+    """Replaces a claim with the rows that it returned, so that it can be replayed."""
     word, _ = step
     return ("claimed", [account for account, _ in result.rows]) if word == "claim" else step

@@ -1,11 +1,11 @@
-"""A failing schedule is made smaller: events are left out as long as the same invariant fails.
+"""Shrinks a failing schedule by leaving events out as long as the same invariant fails.
 
-Chunks of events are tried, all at once first, then halves, down to single ones, and again until nothing more can go:
-first the events, then the parts of those that are left. Each try is a whole run. An event's own chance stays the same
-whatever is left out (schedule.py), but nodes draw delays as they send: a try may miss what it could show, and what is
-left is small, not the smallest there is. (Zeller and Hildebrandt, Simplifying and Isolating Failure-Inducing Input.)
+The shrinker tries chunks of events, from all of them down to single ones, and then does the same with the parts of the
+remaining events. It repeats this until nothing more can go. Each try is a whole run. An event keeps its random numbers
+(schedule.py), but nodes draw delays as they send. A try can therefore miss the failure, and the result is small but not
+minimal. See Zeller and Hildebrandt, Simplifying and Isolating Failure-Inducing Input.
 
-*Invariants*: what is given back has failed by the same invariant, in a run of exactly its command.
+*Invariant*: the returned report has failed the same invariant in a run of exactly its command.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from tests.sim.report import Report
 from tests.sim.schedule import Number
 from tests.sim.simulation import simulate
 
-BUDGET_S = 60.0  # of CPU time
+BUDGET_S = 60.0  # CPU time
 
 
 class Shrinker:
-    """`report` is the smallest failing run so far, `runs` how many were tried."""
+    """`report` is the smallest failing run so far, and `runs` counts the tries."""
 
     def __init__(self, report: Report, budget_s: float, run: Callable[..., Report] = simulate) -> None:
         assert report.invariant, "only a failing run is shrunk"
@@ -39,7 +39,7 @@ class Shrinker:
         return self.report
 
     def _events(self) -> list[Number]:
-        """The latest first: what comes after the failure goes at once."""
+        """Returns the events latest first, so that those after the failure are removed quickly."""
         events = sorted(self.report.events, key=lambda event: event.due, reverse=True)
         return [event.number for event in events if len(event.number) == 1]
 
@@ -53,7 +53,7 @@ class Shrinker:
                 size //= 2
 
     def _leave_out_any(self, which: Callable[[], list[Number]], size: int) -> bool:
-        """One pass over them, by chunks of that size; has any been left out?"""
+        """Makes one pass in chunks of `size`, and returns whether it removed any."""
         begin, any_left_out = 0, False
         while chunk := which()[begin : begin + size]:
             if time.process_time() > self._ends:
@@ -76,6 +76,6 @@ class Shrinker:
 
 
 def shrink(report: Report, budget_s: float = BUDGET_S) -> tuple[Report, int]:
-    """The report of the smallest run found, and how many runs were tried."""
+    """Returns the report of the smallest failing run found, and the number of tries."""
     shrinker = Shrinker(report, budget_s)
     return shrinker.shrink(), shrinker.runs

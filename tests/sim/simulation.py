@@ -1,4 +1,4 @@
-"""One seed, one history: set up in peace, traffic under faults, then heal and demand progress and a sound history."""
+"""Runs one seed: sets up, sends traffic under faults, heals them ("peace"), then checks progress and the history."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ from tests.sim.watch import Watch
 PROGRESS_WITHIN = 30  # virtual seconds after the faults
 MAX_ACTIVE, MAX_LOCKS = participant.MAX_ACTIVE, evaluated.MAX_LOCKS
 READERS = 3
-CPU_SECONDS = 40  # a run takes about one
+CPU_SECONDS = 40  # a run normally takes about one second
 
 
 class Simulation:
-    """Built from a seed; `run` raises Violation."""
+    """One run, determined by its seed. `run` raises Violation if an invariant fails."""
 
     def __init__(
         self, seed: int, profile: str = "", without: Iterable[Number] = (), constants: Constants | None = None
@@ -70,8 +70,8 @@ class Simulation:
         self.readers = ReaderTraffic(self, f"{seed} {profile}")
         self.past = PastReads(self, f"{seed} {profile}")
         self.stale = StaleReads(self, f"{seed} {profile}")
-        self.most_active = self.rng.choice((4_096, 4_096, 2))  # refusals for being busy are rare else
-        # So few that most transactions take what is above their keys.
+        self.most_active = self.rng.choice((4_096, 4_096, 2))  # shards are rarely busy with the normal limit
+        # With a limit of 3, most transactions escalate their locks.
         self.most_locks = random.Random(f"{seed} {profile} locks").choice((MAX_LOCKS, MAX_LOCKS, MAX_LOCKS, 3))
         self.watch.look_often(self.cluster)
 
@@ -83,7 +83,7 @@ class Simulation:
         participant.MAX_ACTIVE, evaluated.MAX_LOCKS = self.most_active, self.most_locks
         try:
             self._play()
-        finally:  # other tests of this process
+        finally:  # other tests in this process need the real limits
             participant.MAX_ACTIVE, evaluated.MAX_LOCKS = MAX_ACTIVE, MAX_LOCKS
 
     def _play(self) -> None:
@@ -106,11 +106,11 @@ class Simulation:
         faults.stop()
         self.sessions.is_over = True
         self.schedule.begin("peace")
-        participant.MAX_ACTIVE = MAX_ACTIVE  # in peace nobody may be refused for it, whoever comes at once
+        participant.MAX_ACTIVE = MAX_ACTIVE  # after the faults, no request may be refused as busy
         self.demand_progress()
         self.sessions.fence_one()
         self.readers.fence_in_peace()
-        if self.cluster.constants.rebalance_after_ms <= 1_000:  # else it takes for ever
+        if self.cluster.constants.rebalance_after_ms <= 1_000:  # longer delays would take too long
             self._wait_out(lambda: rest.led_elsewhere(self.cluster.drivers()))
         if self.profile == "late":
             self.schedule.begin("rest")
@@ -126,8 +126,7 @@ class Simulation:
         self.watch.look(self.cluster.drivers(), self.cluster.lost())
 
     def _linger(self) -> None:
-        """A little traffic, so that all groups forget, while late copies of what is forgotten come in, and repeats
-        under keys that end."""
+        """Sends light traffic so that all groups forget, while late duplicates and repeats of expiring keys arrive."""
         self.keyed.plan_ends()
         for _ in range(15):
             for account in range(ACCOUNTS):
@@ -135,8 +134,10 @@ class Simulation:
             self._run(2 * SECOND)
 
     def _rest(self) -> None:
-        """The clients of one node rest, and all shards but one, until ids of that time are forgotten at the homes.
-        Then those clients write on those shards, in peace: nobody may be left without an outcome."""
+        """Leaves one gateway and all but one shard idle until the homes have forgotten ids of that time.
+
+        That gateway then writes to the idle shards, and every request must commit.
+        """
         rested, busy = self.rng.choice(self.cluster.here()), self.rng.randint(1, self.shards)
         others = [node for node in self.cluster.here() if node != rested]
         accounts: dict[bool, list[int]] = {True: [], False: []}
@@ -171,7 +172,7 @@ class Simulation:
 
     def _until_committed(self, steps: Steps, node: int = 0, key: str = "") -> None:
         operation = self._until_told(steps, node, key)
-        demand(isinstance(operation.told, Reply), "8 progress", f"a request in peace ended with {operation.told!r}")
+        demand(isinstance(operation.told, Reply), "8 progress", f"a request without faults got {operation.told!r}")
 
     def _until_told(self, steps: Steps, node: int, key: str) -> Operation:
         operation = self.submit(steps, node or self.rng.choice(self.cluster.here()), timeout_ms=8_000, key=key)
@@ -182,7 +183,7 @@ class Simulation:
         return operation
 
     def _plan_traffic(self, count: int, within: int) -> None:
-        """Most requests come in bursts, so that they meet each other's locks."""
+        """Plans most requests in bursts, so that their locks conflict."""
         bursts = [self.rng.randint(0, within) for _ in range(self.rng.randint(3, 8))]
         for _ in range(count):
             when = self.rng.choice(bursts) + self.rng.randint(0, 12 * MS)
@@ -198,7 +199,7 @@ class Simulation:
             delay = int(rng.choice((rng.uniform(0, 0.02), rng.uniform(0, 2))) * SECOND)
             self.schedule.at(delay, "fate of that request", lambda: self.meddle(operation))
         word, arguments = steps[0]
-        for _ in range(READERS if word == "widen" else 0):  # of a table that grows meanwhile
+        for _ in range(READERS if word == "widen" else 0):  # they read the table while it is altered
             see: Steps = [("see", arguments[:1])]
             self.schedule.at(rng.randint(0, 20 * MS), "reader", partial(self._one_request, see))
 
@@ -208,14 +209,14 @@ class Simulation:
         return self.submit(steps, rng.choice(self.cluster.here()), rng.random() < 0.3, timeout_ms)
 
     def _one_of_a_fault(self, node: int, steps: Steps) -> None:
-        """A fault brings its own traffic; without steps, any."""
+        """Submits a request for a fault. Empty `steps` mean a random request."""
         self.mix.marker = OWN_MARKERS // 2 + 100 * self.schedule.own_number()
         self.submit(steps or self.mix.draw(), node, False, self.rng.choice((400, 1500, 4000)))
 
     def submit(
         self, steps: Steps, node: int, named: bool = False, timeout_ms: int = 4_000, key: str = "", locked: Any = None
     ) -> Operation:
-        """`locked` None: it is drawn whether it reads under locks."""
+        """Submits a request. If `locked` is None, a random draw decides whether it reads under locks."""
         if locked is None:
             locked = self.rng.random() < 0.3
         operation = Operation(len(self.operations), steps, node, named, locked, timeout_ms, key=key)
@@ -281,7 +282,9 @@ class Simulation:
     def _remember_fate(self, txn: bytes, fate: Fate, fence: bool, was_committed: bool) -> None:
         self.fates.append((txn, fate))
         done = fate.state in (COMMITTED, ABORTED, EXPIRED)
-        demand(done or (not fence and not was_committed), "3 one decision", f"{txn.hex()} is ended and is {fate.state}")
+        demand(
+            done or (not fence and not was_committed), "3 one decision", f"{txn.hex()} has ended but is {fate.state}"
+        )
         history.check_fate(self.truth, txn, fate)
 
     # -- the end
@@ -306,7 +309,7 @@ class Simulation:
         self._wait_out(lambda: rest.unsettled(self.cluster.drivers(), targets))
 
     def _wait_out(self, why_not: Callable[[], str]) -> None:
-        """Until it has nothing to say any more, for PROGRESS_WITHIN at most."""
+        """Runs until `why_not` returns "", for at most PROGRESS_WITHIN seconds."""
         waited = 0.0
         while why := why_not():
             demand(waited < PROGRESS_WITHIN, "8 progress", f"after {waited} s: {why}")
@@ -314,7 +317,7 @@ class Simulation:
             waited += 0.25
 
     def _settle_fate(self, operation: Operation, node: int) -> None:
-        """A node may still end by what struck it last: then its next life is asked."""
+        """Asks for the operation's fate, and asks again if an earlier fault still makes the node restart."""
         answers, asked = list[Fate | StoreError](), None
 
         def why_not() -> str:
@@ -322,14 +325,13 @@ class Simulation:
             if not answers and asked is not self.cluster.nodes[node].life:
                 asked = self.cluster.nodes[node].life
                 answers = self.ask_fate(operation.txns[-1], False, node)
-            return "" if answers else "a fate was not told"
+            return "" if answers else "a fate request has no answer"
 
         self._wait_out(why_not)
         demand(isinstance(answers[0], Fate), "8 progress", f"no fate after the faults: {answers}")
 
     def _chosen(self) -> dict[str, int]:
-        """The last slot of each group that anybody has applied. Marks move on for a while, so a lag of nothing is no
-        measure of rest."""
+        """Returns each group's highest applied slot. Watermarks keep adding entries, so zero lag is no usable goal."""
         return {group: len(log) for group, log in self.truth.logs.items()}
 
     def check_history(self) -> None:
@@ -359,13 +361,13 @@ class Simulation:
 
 
 def _on_alarm(number: int, frame: object) -> None:
-    raise Violation("8 progress", f"no end after {CPU_SECONDS} s of CPU time: something never stops within a turn")
+    raise Violation("8 progress", f"the run exceeded {CPU_SECONDS} s of CPU time: a turn probably loops forever")
 
 
 def simulate(
     seed: int, profile: str = "", without: frozenset[Number] = frozenset(), recorder: Recorder | None = None
 ) -> Report:
-    """One whole run; a broken assertion of the cores is a violation too."""
+    """Runs one seed. A failed assertion in the cores also counts as a violation."""
     signal.signal(signal.SIGVTALRM, _on_alarm)
     with coverage.counting() as reached:
         simulation = Simulation(seed, profile, without)

@@ -1,6 +1,7 @@
-"""Reads that may be a little old, as clients ask for them: at one node, again and again, some with the token of what
-they were told before. What is told is judged as of every snapshot (history.py, replay.py); also that it is not older
-than was allowed, nor below the token, and that in peace the replicas of each node answer.
+"""Generates series of stale reads at one node, some with the session token of an earlier answer.
+
+Their answers are checked like all snapshots (history.py, replay.py). A read must also respect its staleness bound and
+its token. Once the faults have ended, each node's replicas must serve stale reads.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ IN_PEACE = 100  # tries, a tenth of a second apart
 
 
 class StaleReads:
-    """Each reader has a chance of its own, so that one more or less changes no other."""
+    """Plans readers. Each has its own random generator, so that leaving one out changes no other."""
 
     def __init__(self, simulation: Simulation, seed: str) -> None:
         self.simulation = simulation
         self.seed = seed
         self.begun = 0
-        self._told: list[tuple[int, int]] = [(0, 0)]  # (when, the largest timestamp that anybody had been told)
+        self._told: list[tuple[int, int]] = [(0, 0)]  # (time, the largest timestamp that any client had received)
 
     def plan(self, most: int, within: int) -> None:
         rng = random.Random(f"{self.seed} stale")
@@ -61,7 +62,7 @@ class StaleReads:
             staleness_ms=staleness_ms,
             session_token=token,
         )
-        # At the token, or above what was told before the time that it may go back.
+        # The read must be at or above the token, and above every timestamp older than its staleness bound.
         operation.after = max(token - 1, self._told_at(simulation.cluster.timeline.now - staleness_ms * MS))
         return simulation.send(operation)
 
@@ -76,16 +77,16 @@ class StaleReads:
         name = f"operation {operation.number} {operation.steps}"
         if isinstance(answer, Reply):
             words = f"{name} may be {operation.staleness_ms} ms old, with token {operation.session_token}"
-            demand(answer.ts > operation.after, STALE, f"{words}: it is told {answer.ts}, {operation.after} was told")
+            demand(answer.ts > operation.after, STALE, f"{words}: it read at {answer.ts} <= {operation.after}")
             if operation.session_token:
                 count("stale read with a token")
         took_ms = (self.simulation.cluster.timeline.now - operation.begun_at) // MS
         is_long = took_ms >= self.simulation.cluster.constants.history_kept_ms
         is_refused = isinstance(answer, SnapshotTooOld)
-        demand(is_long or not is_refused, STALE, f"{name} is told {answer!r}, and fresh rows would do")
+        demand(is_long or not is_refused, STALE, f"{name} got {answer!r} although fresh rows would do")
 
     def demand_near(self) -> None:
-        """In peace each node's replicas answer, after a while."""
+        """Checks after the faults that each node's replicas eventually serve a stale read."""
         for node in self.simulation.cluster.here():
             before = counted["follower read"]
             for _ in range(IN_PEACE):
@@ -93,7 +94,7 @@ class StaleReads:
                 self.simulation._run(SECOND // 10)
                 if counted["follower read"] > before:
                     break
-            demand(counted["follower read"] > before, "8 progress", f"n{node} reads nothing from its replicas in peace")
+            demand(counted["follower read"] > before, "8 progress", f"n{node}'s replicas serve no stale reads")
 
 
 def _draw(rng: random.Random) -> Steps:

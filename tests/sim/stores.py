@@ -1,16 +1,13 @@
-"""The stores of one counterfeit node: databases in memory, which may fall back to any commit since the last sync.
+"""A simulated node's stores: in-memory databases that can revert to any commit since their last sync.
 
-Of each store there is what was last made durable, what it holds now, and one commit between the two, drawn evenly. A
-crash leaves any of the three. While the node lives a store can be lost, too: the next one to open it finds an older
-commit, and the replica that has it open either meets an error at its next step ("broken", as when a database server
-restarts) or, as long as it does not serve, meets the older content under its feet ("thrown back").
+Each store has its durable content, its current content, and one uniformly drawn commit in between. A crash leaves any
+of the three. Three more faults can hit a running node:
+- A store is lost, and the next `open` finds an older commit. The replica gets an error at its next step ("broken", as
+  when a database server restarts). If it does not serve, it may instead silently see the older content ("thrown back").
+- The disk is full, and commits fail until there is room again.
+- A store is damaged. Some pages fail their checksums, so some statements fail until the store is set aside.
 
-On a full disk nothing can be committed, until there is room again.
-
-And a store can be damaged: some of its pages do not match their checksums any more, so some of what is done with it is
-an error, until it is set aside.
-
-*Invariants*: what `sync` confirmed, and every installed copy, is there after any crash.
+*Invariant*: synced content and installed copies survive any crash.
 """
 
 from __future__ import annotations
@@ -30,7 +27,7 @@ from nodes.storage.sqlite_store import SqliteStore
 from tests.sim.coverage import count
 from tests.sim.truth import demand
 
-LOST = "the store is lost"  # what a replica hears that has it open
+LOST = "the store is lost"  # the error for a replica that has the store open
 DAMAGED = "counterfeit damage"
 
 
@@ -38,22 +35,22 @@ def stopped_clock() -> float:
     return 0.0
 
 
-HERE.clock = stopped_clock  # what is worked out at once, and what by a helper, must not depend on this machine
+HERE.clock = stopped_clock  # the choice between inline work and a helper must not depend on this machine's speed
 
 
 class SimStores:
-    """`Stores` of nodes/core/engine.py; it outlives the node's lives."""
+    """Implements `Stores` of nodes/core/engine.py, and survives restarts."""
 
     def __init__(self, rng: random.Random, has_room: Callable[[], bool] = lambda: True) -> None:
         self.has_room = has_room
         self.live: dict[str, SqliteStore] = {}
         self.durable: dict[str, bytes] = {}
-        self.lost: dict[str, SqliteStore] = {}  # since the life under way began
-        self.damaged: dict[str, bool] = {}  # group -> has it been set aside? Until the next one is opened
-        self._met: set[str] = set()  # whose damage a statement has met, so that their replica stops
-        self._commits: dict[str, int] = {}  # since the last sync
-        self._between: dict[str, bytes] = {}  # one of them
-        self._found: dict[str, bytes] = {}  # what the next one to open a lost store finds
+        self.lost: dict[str, SqliteStore] = {}  # stores lost since the current process started
+        self.damaged: dict[str, bool] = {}  # group -> whether it was set aside; kept until a new store opens
+        self._met: set[str] = set()  # groups in which a statement hit the damage, which stops the replica
+        self._commits: dict[str, int] = {}  # the number of commits since the last sync
+        self._between: dict[str, bytes] = {}  # the content after one of those commits
+        self._found: dict[str, bytes] = {}  # the content that the next `open` of a lost store finds
         self._rng = rng
 
     def open(self, group: str) -> Store:
@@ -98,7 +95,7 @@ class SimStores:
         self._commits.pop(group, None)
 
     def keep(self, group: str, store: SqliteStore) -> bool:
-        """A sync of the group's store, unless another one has replaced it or will."""
+        """Syncs the group's store, unless it was or will be replaced. Returns whether it did."""
         is_ours = self.live.get(group) is store
         if is_ours:
             self._durable_now(group, store._main.db.serialize("main"))
@@ -111,7 +108,7 @@ class SimStores:
         self._found.pop(group, None)
 
     def committed(self, group: str, store: SqliteStore) -> None:
-        """Of all commits since the last sync each is as likely to be the one that is kept."""
+        """Keeps one of the commits since the last sync, by reservoir sampling."""
         if self.live.get(group) is store:
             self._commits[group] = self._commits.get(group, 0) + 1
             if self._rng.random() * self._commits[group] < 1:
@@ -120,10 +117,10 @@ class SimStores:
     # -- faults
 
     def crash(self) -> None:
-        """The process has ended, or the machine: then the last commits of some stores are lost, of each alone."""
+        """Handles a crash, in which each store may independently lose its latest commits."""
         for group, store in self.lost.items():
             if group not in self.live and not isinstance(store._main.execute, _Broken):
-                self._found[group] = store._main.db.serialize("main")  # the file, whatever was written to it since
+                self._found[group] = store._main.db.serialize("main")  # this includes writes after the loss
             store.close()
         self.lost.clear()
         for group in sorted(self.live):
@@ -140,7 +137,7 @@ class SimStores:
         return self._found.get(group) or self.durable.get(group)
 
     def lose(self, group: str, is_told: bool) -> bool:
-        """While the node lives. `is_told`: whoever has it open meets an error, else only older content."""
+        """Loses a running node's store. With `is_told` the replica gets an error, and otherwise just older content."""
         store = self.live.get(group)
         if store is None or group not in self.durable:
             return False
@@ -151,13 +148,13 @@ class SimStores:
             store._main.execute = _Broken(error)
             count("engine lost while the node lives")
         else:
-            store._roll_back()  # the transaction of evaluations: SQLite puts nothing beneath it
+            store._roll_back()  # SQLite cannot deserialize while the evaluations' transaction is open
             store._main.db.deserialize("main", content)
             count("engine thrown back while the node lives")
         return True
 
     def damage(self, group: str) -> bool:
-        """At rest, or while the node lives."""
+        """Damages a store, whether the node is running or not. Returns whether that was possible."""
         if group in self.lost or group in self.damaged or (group not in self.live and group not in self.durable):
             return False
         count("store damaged")
@@ -168,7 +165,7 @@ class SimStores:
         return True
 
     def mend(self) -> None:
-        """Damage that nobody has met is gone."""
+        """Repairs damage that no statement has hit yet."""
         for group in [group for group, is_aside in self.damaged.items() if not is_aside and group not in self._met]:
             del self.damaged[group]
             if group in self.live:
@@ -181,7 +178,7 @@ class SimStores:
 
 
 class _Broken:
-    """A connection's `execute` from now on."""
+    """Replaces a connection's `execute` and always fails."""
 
     def __init__(self, error: type[Exception]) -> None:
         self.error = error
@@ -191,7 +188,7 @@ class _Broken:
 
 
 class _Worn:
-    """A connection's `execute` from now on: some statements read a damaged page."""
+    """Replaces a connection's `execute`, so that some statements hit a damaged page."""
 
     def __init__(self, execute: Any, rng: random.Random, on_met: Callable[[], None]) -> None:
         self._execute, self._rng, self._on_met = execute, rng, on_met
@@ -207,7 +204,7 @@ class _Worn:
 
 
 class _Simulated(SqliteStore):
-    """What both kinds have in common: in memory, and each commit seen."""
+    """The base of both simulated stores. It lives in memory and reports each commit."""
 
     def __init__(self, stores: SimStores, group: str) -> None:
         self._stores, self._group = stores, group
@@ -218,16 +215,16 @@ class _Simulated(SqliteStore):
             count("store not written for lack of space")
             raise self._fail(apsw.FullError("database or disk is full"))
         super()._apply(sql, params)
-        if not self._main.db.in_transaction:  # a statement has ended one, or was one
+        if not self._main.db.in_transaction:  # the statement ended a transaction or ran in autocommit
             self._stores.committed(self._group, self)
 
     def commit(self) -> None:
-        moves = self._slot != self._applied  # who only forgets does not look where the file stands
+        moves = self._slot != self._applied  # a commit that only forgets does not check the file's slot
         super().commit()
         if not moves:
             return
         ((slot,),) = self._main.cursor.execute("SELECT applied FROM engine_state")
-        demand(slot == self.applied, "10 applied slot", f"{self._group} took slot {self.applied} into a file at {slot}")
+        demand(slot == self.applied, "10 applied slot", f"{self._group} applied {self.applied} to a file at {slot}")
 
     def sync(self) -> int:
         return self.applied if self._stores.keep(self._group, self) else 0
@@ -242,7 +239,7 @@ class SimDecisions(_Simulated, SqliteDecisions):
 
 
 class SimIncoming:
-    """`Incoming` of nodes/core/engine.py."""
+    """Implements `Incoming` of nodes/core/engine.py."""
 
     def __init__(self, stores: SimStores, group: str) -> None:
         self._stores, self._group = stores, group
@@ -253,7 +250,7 @@ class SimIncoming:
         self._content += data
 
     def seal(self) -> None:
-        """Memory is durable here as soon as it is installed."""
+        """Does nothing, because the copy becomes durable when it is installed."""
 
     def install(self) -> Store:
         return self._stores.install(self._group, bytes(self._content))

@@ -1,4 +1,4 @@
-"""Who waits for the rows of one table, to change it, keeps nobody else from making or changing tables."""
+"""An ALTER TABLE that waits for row locks does not block DDL on other tables."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
 
 
-def test_a_change_of_a_table_that_waits_for_its_rows_holds_no_lock_of_the_catalog() -> None:
+def test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock() -> None:
     simulation = Simulation(7, "calm")
     try:
         simulation.set_up()
@@ -25,9 +25,9 @@ def test_a_change_of_a_table_that_waits_for_its_rows_holds_no_lock_of_the_catalo
         simulation.cluster.run(SECOND // 2)
         goes_on = simulation.submit([("widen", [free, "more", 7])], NODES[2])
         simulation.cluster.run(SECOND // 2)
-        assert isinstance(goes_on.told, Reply), "it waits for a row of another table"
+        assert isinstance(goes_on.told, Reply), "the ALTER was blocked by a row of another table"
         assert waits.told is None
         assert isinstance(ask(COMMIT, 2, []), Reply)
-        assert isinstance(waits.told, Reply), "it is planned again with the newer catalog"
+        assert isinstance(waits.told, Reply), "the ALTER was not replanned with the newer catalog"
     finally:
         simulation.cluster.close()

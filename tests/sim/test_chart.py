@@ -1,4 +1,4 @@
-"""The chart of a run: what it looks like, what of a real run it shows, and that looking on changes nothing."""
+"""Tests the chart's layout and content, and that recording does not change a run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TXN = ids.mint(7, 2, 3, 17, "c1", b"abc")
 ALL_UP = (UP, UP, UP)
 
 
-def test_a_chart_reads_like_this() -> None:
+def test_a_chart_has_the_expected_layout() -> None:
     late = ("late 312 ms", "crossed")
     steps = [
         Step(1_000_000, ALL_UP, "request 4: add 3 -5", 1, ">"),
@@ -48,7 +48,7 @@ def test_a_chart_reads_like_this() -> None:
     assert chart(steps, last=2) == [*LEGEND, *chart(steps)[-2:]]
 
 
-def test_messages_are_told_in_short_words_consensus_and_transactions_alike() -> None:
+def test_consensus_and_transaction_messages_are_formatted_briefly() -> None:
     end = Entry(13, 4, encode(EndTxn(TXN, True, 0)))
     words = "Append term=4 prev=12/4 entries=13/4:EndTxn n2.3.17 commit,14/4:nothing commit=12"
     assert phrases.phrase("s1", Append(4, 12, 4, [end, Entry(14, 4, b"")], 12)) == words
@@ -60,13 +60,13 @@ def test_messages_are_told_in_short_words_consensus_and_transactions_alike() -> 
     assert phrases.with_names(f"{TXN.hex()} or {ids.to_text(TXN)}") == "n2.3.17 or n2.3.17"
 
 
-def test_a_violation_that_is_found_late_is_charted_where_what_it_names_was_told() -> None:
+def test_the_chart_of_a_late_violation_ends_near_the_request_that_it_names() -> None:
     steps = [Step(number, ALL_UP, f"request {number} is told that") for number in range(200)]
     assert cut_at(steps, "operation 100 is committed twice")[-1].words == "request 120 is told that"
     assert cut_at(steps, "somebody is behind") == steps
 
 
-def test_a_run_with_crashes_is_shown_with_all_that_matters_and_is_the_same_as_unseen() -> None:
+def test_a_recorded_run_shows_all_key_events_and_equals_an_unrecorded_run() -> None:
     recorder = Recorder()
     report = simulate(7, "crash", recorder=recorder)
     lines = chart(recorder.steps)

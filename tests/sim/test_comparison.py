@@ -1,4 +1,4 @@
-"""A row changes in one replica's store, and no checksum tells: the replicas find out and mend it by themselves."""
+"""When a row changes in one store without breaking a checksum, the replicas detect and repair it by themselves."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PERIOD = EVERY_TICKS * SECOND // 20
 
 
 def change_a_row(simulation: Simulation, driver: Driver) -> None:
-    """The first row of the first table that has one."""
+    """Changes the rows of the first table that has suitable ones."""
     driver.groups[CODE].flush()
     engine = simulation.cluster.nodes[driver.node].stores.live["s1"]
     assert isinstance(engine, SqliteEngine)
@@ -41,7 +41,7 @@ def rows_of(driver: Driver) -> list[str]:
 
 
 @pytest.mark.parametrize("is_leader", [False, True], ids=["a follower", "the leader"])
-def test_who_differs_from_the_majority_gets_another_store(is_leader: bool) -> None:
+def test_a_replica_that_differs_from_the_majority_gets_a_new_store(is_leader: bool) -> None:
     simulation = Simulation(11, "calm")
     try:
         simulation.set_up()

@@ -1,8 +1,8 @@
-"""What has many steps, and a failure at each of them in turn: a transfer over two shards, a store on its way to a
-laggard, logs and journals that are compacted (cases C01-C04, C13, C18, P27, R25; R26 for the applies between them).
+"""Injects a failure at each step of a two-shard transfer, a store transfer to a laggard, and a compaction.
 
-A node that dies takes no further step in the same turn; what its disk had not synced is gone, and perhaps the newest
-commits of its engines. After it has come back everything must be settled and the history sound.
+This covers the cases C01-C04, C13, C18, P27 and R25, and R26 for the applies in between. A dying node takes no further
+step in the same turn. It loses its unsynced writes, and maybe its engines' newest commits. After its restart, the
+cluster must settle and the history must be sound.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.sim.timeline import MS, SECOND
 
 SEED = 11
 DOWN_FOR = SECOND // 2
-CUT_FOR = SECOND // 2  # longer than chunks wait for their answer
+CUT_FOR = SECOND // 2  # longer than the timeout for a chunk's answer
 LAGGARD = NODES[2]
 SMALL = Constants(
     compact_entries=10,
@@ -39,11 +39,11 @@ SMALL = Constants(
     rebalance_after_ms=200,
 )
 
-Failure = Callable[["Steps", int, int], None]  # (steps, who takes the step, whom it is sent to)
+Failure = Callable[["Steps", int, int], None]  # (steps, the acting node, the receiver)
 
 
 class Steps:
-    """Counts from now on, for `within`; at the `wanted`th (from 1) the failure comes: who dies is silent at once."""
+    """Counts steps for the time `within`, and fails step `wanted` (from 1). A dying node falls silent at once."""
 
     def __init__(self, cluster: Cluster, wanted: int, within: int, fail: Failure) -> None:
         self.cluster = cluster
@@ -53,7 +53,7 @@ class Steps:
         self._end = cluster.timeline.now + within
 
     def take(self, node: int, peer: int = 0) -> bool:
-        """Is it the one?"""
+        """Counts a step, and returns whether it is the failing one."""
         if self.cluster.timeline.now > self._end:
             return False
         self.taken += 1
@@ -72,7 +72,7 @@ class Steps:
         self.cluster.note = noted  # type: ignore[method-assign]
 
     def watch_frames(self, *kinds: type) -> None:
-        """Those with a message of such a kind, if any is named."""
+        """Counts frames as steps. With `kinds`, only frames that contain such a message count."""
         for number in NODES:
             life = self.cluster.nodes[number].life
             assert life is not None, "all nodes run"
@@ -91,7 +91,7 @@ class Steps:
         network.send = guarded  # type: ignore[method-assign]
 
     def watch_batches_of(self, number: int) -> None:
-        """Each call to the disk, for those that begin a segment of the journal."""
+        """Counts each disk call of the batches that begin a journal segment."""
         journal = self.cluster.nodes[number].journal
         assert journal is not None, "a running node has a journal"
 
@@ -123,22 +123,22 @@ class Steps:
         self.cluster.timeline.at(DOWN_FOR, lambda: self.cluster.start(number))
 
 
-def who_takes_it_dies(steps: Steps, node: int, peer: int) -> None:
+def actor_dies(steps: Steps, node: int, peer: int) -> None:
     steps.kill(node)
 
 
-def the_other_one_dies(steps: Steps, node: int, peer: int) -> None:
+def receiver_dies(steps: Steps, node: int, peer: int) -> None:
     steps.kill(peer or node)
 
 
-def they_are_cut_off(steps: Steps, node: int, peer: int) -> None:
-    """From each other; the step's own frame is lost."""
+def link_is_cut(steps: Steps, node: int, peer: int) -> None:
+    """Disconnects the two nodes from each other, which also loses the step's frame."""
     cut, weather = {(node, peer), (peer, node)}, steps.cluster.weather
     weather.cut.update(cut)
     steps.cluster.timeline.at(CUT_FOR, lambda: weather.cut.difference_update(cut))
 
 
-# -- what is done; each gives how many steps there were
+# -- scenarios, which return their number of steps
 
 
 def transfer(wanted: int, fail: Failure) -> int:
@@ -148,19 +148,19 @@ def transfer(wanted: int, fail: Failure) -> int:
         shards = simulation.shards
         source = 0
         target = next(a for a in range(ACCOUNTS) if shard_of(a, shards) != shard_of(source, shards))
-        steps = Steps(simulation.cluster, wanted, 120 * MS, fail)  # by then it is over on all nodes, if nobody dies
+        steps = Steps(simulation.cluster, wanted, 120 * MS, fail)  # without a crash, all nodes finish in this time
         steps.watch_syncs()
         steps.watch_frames()
         asked = simulation.submit([("add", [source, -1]), ("add", [target, 1])], NODES[0], timeout_ms=3_000)
         settle(simulation)
-        assert wanted or isinstance(asked.told, Reply), "it commits when nobody dies"
+        assert wanted or isinstance(asked.told, Reply), "the transfer failed without any fault"
         return steps.taken
     finally:
         simulation.cluster.close()
 
 
 def store_for_a_laggard(wanted: int, fail: Failure) -> int:
-    """A node comes back when the logs of the others have let go of what it lacks."""
+    """Restarts a node after the others have compacted the entries that it lacks."""
     simulation = Simulation(SEED, "calm", constants=SMALL)
     try:
         simulation.set_up()
@@ -169,19 +169,19 @@ def store_for_a_laggard(wanted: int, fail: Failure) -> int:
             simulation._until_committed([("add", [number % ACCOUNTS, 1])], NODES[0])
         for step in ("ensure", "drop") * 5:
             simulation._until_committed([(step, ["late"])], NODES[0])
-        simulation.cluster.run(5 * SECOND)  # the watermarks move, the logs let go
+        simulation.cluster.run(5 * SECOND)  # the watermarks advance and the logs are compacted
         simulation.cluster.start(LAGGARD)
         steps = Steps(simulation.cluster, wanted, 2 * SECOND, fail)
         steps.watch_frames(Chunk, ChunkTaken)
         settle(simulation)
-        assert coverage.counted["store of many chunks came"] >= 3, "each shard and more"
+        assert coverage.counted["store of many chunks came"] >= 3, "too few stores were transferred"
         return steps.taken
     finally:
         simulation.cluster.close()
 
 
 def _transfers(simulation: Simulation, count: int) -> None:
-    """Ten a second."""
+    """Submits ten transfers a second."""
     for number in range(count):
         steps_of_one = [("add", [number % ACCOUNTS, -1]), ("add", [(number + 1) % ACCOUNTS, 1])]
         simulation.submit(steps_of_one, NODES[number % 3], timeout_ms=3_000)
@@ -189,23 +189,23 @@ def _transfers(simulation: Simulation, count: int) -> None:
 
 
 def _until_segments_go(simulation: Simulation) -> None:
-    """Transfers until the first node has let go of segments of its journal once more; it may die meanwhile."""
+    """Submits transfers until the first node releases more journal segments. The node may crash meanwhile."""
     before = _released(simulation)
     for _ in range(10):
         _transfers(simulation, 10)
         if _released(simulation) > before:
             return
-    raise AssertionError("no segment went within a hundred transfers")
+    raise AssertionError("no segment was released within a hundred transfers")
 
 
 def _released(simulation: Simulation) -> int:
-    """How many segments of its journal the first node has let go of; 0 while it is down, and until some go again."""
+    """Returns the number of segments that the first node has released since its start, or 0 while it is down."""
     driver = simulation.cluster.driver(NODES[0])
     return 0 if driver is None else driver.compaction.released
 
 
 def compaction(wanted: int, fail: Failure) -> int:
-    """Logs are cut, stores made durable, segments begun and released, while transactions run."""
+    """Runs transactions while logs are compacted, stores are synced, and segments are begun and released."""
     simulation = Simulation(SEED, "calm", constants=SMALL)
     try:
         simulation.set_up()
@@ -230,7 +230,7 @@ Scenario = Callable[[int, Failure], int]
 
 
 def played(scenario: Scenario, wanted: int, fail: Failure) -> str:
-    """What went wrong."""
+    """Runs the scenario, and returns a description of its failure or ""."""
     try:
         with coverage.counting():
             scenario(wanted, fail)
@@ -243,17 +243,17 @@ def played(scenario: Scenario, wanted: int, fail: Failure) -> str:
 @pytest.mark.parametrize(
     ("scenario", "failures", "fewest"),
     [
-        (transfer, [who_takes_it_dies], 40),
-        (store_for_a_laggard, [who_takes_it_dies, the_other_one_dies, they_are_cut_off], 20),
-        (compaction, [who_takes_it_dies], 40),
+        (transfer, [actor_dies], 40),
+        (store_for_a_laggard, [actor_dies, receiver_dies, link_is_cut], 20),
+        (compaction, [actor_dies], 40),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_each_step_may_fail(scenario: Scenario, failures: list[Failure], fewest: int) -> None:
+def test_the_cluster_survives_a_failure_at_each_step(scenario: Scenario, failures: list[Failure], fewest: int) -> None:
     with coverage.counting():
-        steps = scenario(0, who_takes_it_dies)
+        steps = scenario(0, actor_dies)
     print(f"{steps} steps, {len(failures)} kinds of failure at each")
-    assert steps >= fewest, "there are more steps than that"
+    assert steps >= fewest, "the scenario has too few steps"
     plays = [(scenario, wanted, fail) for wanted, fail in itertools.product(range(1, steps + 1), failures)]
     with multiprocessing.get_context("spawn").Pool(2) as pool:
         failed = [each for each in pool.starmap(played, plays, chunksize=4) if each]

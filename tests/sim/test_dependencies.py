@@ -1,5 +1,7 @@
-"""What clients of the simulator are told, as the checker of histories takes it: anomalies made by hand are found, and
-sound histories have none. The checker by itself is tested in tests/monitoring/selfcheck."""
+"""Tests the simulator's adapter to the history checker on sound histories and hand-made anomalies.
+
+The checker itself is tested in tests/monitoring/selfcheck.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ _numbers = count()
 
 
 def operation(steps: list[Any], begun_at: int, told_at: int, *read: Any) -> Operation:
-    """`read`: what its reading steps were told, one after the other."""
+    """Returns a committed operation. `read` has the rows of each reading step, in order."""
     made = Operation(next(_numbers), steps, 1)
     made.begun_at, made.told_at = begun_at, told_at
     told = iter(read)
@@ -74,8 +76,8 @@ SOUND = {
         operation([append(1, 1)], 0, 9),
         operation([items(1)], 1, 8, [[""]]),
     ],
-    "what nobody knows of was read": [unknown([append(1, 1)]), operation([items(1)], 20, 30, [[" 1"]])],
-    "what nobody knows of comes late": [
+    "a write with an unknown outcome is read": [unknown([append(1, 1)]), operation([items(1)], 20, 30, [[" 1"]])],
+    "a write with an unknown outcome commits late": [
         unknown([write(1, 7)]),
         operation([value(1)], 20, 30, [[0]]),
         operation([value(1)], 40, 50, [[7]]),
@@ -88,7 +90,7 @@ SOUND = {
         operation([inside(1), enter(2, 1)], 0, 9, []),
         operation([inside(2), enter(1, 2)], 0, 9, [[1]]),
     ],
-    "what did not happen was not read": [refused([append(1, 1)]), operation([items(1)], 0, 9, [[""]])],
+    "an aborted write is not read": [refused([append(1, 1)]), operation([items(1)], 0, 9, [[""]])],
 }
 BROKEN = {
     "stale read of a list": [operation([append(1, 1)], 0, 1), operation([items(1)], 2, 3, [[""]])],
@@ -132,7 +134,7 @@ BROKEN = {
         operation([items(1)], 0, 9, [[" 1 2"]]),
         operation([items(1)], 0, 9, [[" 2"]]),
     ],
-    "read of what did not happen": [refused([append(1, 1)]), operation([items(1)], 0, 9, [[" 1"]])],
+    "aborted read": [refused([append(1, 1)]), operation([items(1)], 0, 9, [[" 1"]])],
     "read of half a request": [
         operation([append(1, 1), append(1, 2)], 0, 9),
         operation([items(1)], 0, 9, [[" 1"]]),
@@ -141,9 +143,9 @@ BROKEN = {
         operation([write(1, 1), write(1, 2)], 0, 9),
         operation([value(1)], 0, 9, [[1]]),
     ],
-    "something came twice": [operation([append(1, 1)], 0, 9), operation([items(1)], 0, 9, [[" 1 1"]])],
+    "duplicate element": [operation([append(1, 1)], 0, 9), operation([items(1)], 0, 9, [[" 1 1"]])],
     "own write not read": [operation([append(1, 1), items(1)], 0, 9, [[""]])],
-    "read of what nobody wrote": [operation([value(1)], 0, 9, [[5]])],
+    "read of an unwritten value": [operation([value(1)], 0, 9, [[5]])],
 }
 
 
@@ -159,7 +161,7 @@ def test_an_anomaly_is_found(name: str) -> None:
     assert found.value.invariant == dependencies.CYCLES
 
 
-def test_a_cycle_is_told_in_its_order() -> None:
+def test_a_cycle_is_returned_in_order() -> None:
     cycle = cycle_in([("a", "b"), ("b", "c"), ("c", "a"), ("x", "a"), ("c", "y")])
     assert cycle[cycle.index("a") :] + cycle[: cycle.index("a")] == ["a", "b", "c"]
     assert cycle_in([("a", "b"), ("b", "c"), ("a", "c")]) == []

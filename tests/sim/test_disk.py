@@ -1,4 +1,4 @@
-"""The counterfeit disk and stores are as bad as they are said to be, and no worse."""
+"""The simulated disk and stores have exactly the faults that they document."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SEEDS = range(60)
 
 
 def disk_with(content: bytes, seed: int) -> tuple[SimDisk, int]:
-    """A disk that holds a file with this content, durably, open."""
+    """Returns a disk with one durable file, and that file's descriptor."""
     disk = SimDisk(random.Random(seed))
     disk.lock(HOME)
     fd = disk.open(NAME)
@@ -36,7 +36,7 @@ def journal_on(disk: SimDisk) -> Journal:
 
 
 def written(batches: int, seed: int) -> SimDisk:
-    """A disk with a journal of so many batches, each written and synced."""
+    """Returns a disk with a journal of `batches` synced batches."""
     disk = SimDisk(random.Random(seed))
     journal = journal_on(disk)
     list(journal.replay())
@@ -45,7 +45,7 @@ def written(batches: int, seed: int) -> SimDisk:
     return disk
 
 
-def test_lost_power_leaves_what_was_synced_and_any_part_of_the_rest() -> None:
+def test_a_power_loss_keeps_synced_data_and_any_part_of_the_rest() -> None:
     found = set()
     for seed in SEEDS:
         disk, fd = disk_with(b"synced", seed)
@@ -55,10 +55,10 @@ def test_lost_power_leaves_what_was_synced_and_any_part_of_the_rest() -> None:
         assert content.startswith(b"synced")
         found.add(content)
     assert {b"synced", b"synced" + b"abcdefgh" * 3} < found
-    assert any(b"\0" in content.rstrip(b"\0") for content in found), "some have a hole in the middle"
+    assert any(b"\0" in content.rstrip(b"\0") for content in found), "no write has a hole in the middle"
 
 
-def test_lost_power_may_take_a_new_name_away_and_bring_a_removed_one_back() -> None:
+def test_a_power_loss_may_drop_a_new_name_and_restore_a_removed_one() -> None:
     names = set()
     for seed in SEEDS:
         disk, _ = disk_with(b"", seed)
@@ -69,7 +69,7 @@ def test_lost_power_may_take_a_new_name_away_and_bring_a_removed_one_back() -> N
     assert names == {(), ("file",), ("new",), ("file", "new")}
 
 
-def test_what_a_failed_sync_lost_is_shown_until_the_power_goes() -> None:
+def test_data_that_a_failed_sync_lost_stays_visible_until_a_power_loss() -> None:
     found = set()
     for seed in SEEDS:
         disk, fd = disk_with(b"synced", seed)
@@ -87,7 +87,7 @@ def test_what_a_failed_sync_lost_is_shown_until_the_power_goes() -> None:
     assert b"synced" in found
 
 
-def test_on_a_full_disk_a_write_ends_in_the_middle_and_what_is_there_already_can_be_written() -> None:
+def test_a_full_disk_cuts_a_write_short_but_allows_overwrites() -> None:
     disk, fd = disk_with(bytes(100), 0)
     disk.room = 10
     disk.write(fd, b"x" * 100, 0)
@@ -100,7 +100,7 @@ def test_on_a_full_disk_a_write_ends_in_the_middle_and_what_is_there_already_can
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_flip_that_is_drawn_is_told_at_the_start_and_forgotten_when_taken_back(seed: int) -> None:
+def test_a_bit_flip_is_detected_at_the_start_and_can_be_undone(seed: int) -> None:
     disk = written(8, seed)
     before = list(journal_on(disk.copy()).replay())
     place = draw_flip(disk, random.Random(seed))

@@ -1,4 +1,4 @@
-"""The founding protocol under loss, repetition and crashes: one founding, and nobody opens before all hold it."""
+"""Despite loss, duplicates and crashes, a cluster is founded once, and no node opens before all have the record."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NODES = (1, 2, 3)
 
 
 class FoundingNode:
-    """A founder with a disk of two records; `save` becomes durable when the schedule says so."""
+    """A founder whose disk holds two records. A saved record becomes durable when the schedule calls `sync`."""
 
     def __init__(self, scene: Scene, number: int) -> None:
         self.scene = scene
@@ -26,7 +26,7 @@ class FoundingNode:
         self.founder = self.start()
 
     def start(self) -> Founder:
-        """Recovery is construction; what was not durable is gone."""
+        """Restarts the founder from its durable records."""
         self.unsaved = []
         self.founder = Founder(
             self.number, NODES, b"i%d" % self.number, self.founding, self.is_open, self.scene.draw,
@@ -39,7 +39,7 @@ class FoundingNode:
     def on_opened(self, founding: Founding) -> None:
         self.opened.append(founding)
         held = [node.founding for node in self.scene.nodes.values()]
-        assert held == [founding] * len(NODES), "elections may begin before all founders hold the founding"
+        assert held == [founding] * len(NODES), "a node opened before all founders had the founding"
 
     def sync(self) -> None:
         if self.unsaved:
@@ -47,7 +47,7 @@ class FoundingNode:
             if isinstance(record, Opened):
                 self.is_open = True
             else:
-                assert self.founding in (None, record), "a second founding"
+                assert self.founding in (None, record), "the cluster was founded twice"
                 self.founding = record
             then()
 
@@ -90,7 +90,7 @@ class Scene:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_a_cluster_is_founded_once_whatever_is_lost_and_whoever_crashes(seed: int) -> None:
+def test_a_cluster_is_founded_once_despite_losses_and_crashes(seed: int) -> None:
     scene = Scene(seed)
     for _ in range(300):
         scene.step(may_crash=True)

@@ -1,5 +1,7 @@
-"""An id that its home may have forgotten the time of is not decided: the attempt is made again under another one; an
-interactive transaction did not happen."""
+"""A home never decides an id that is so old that it may have been forgotten.
+
+A one-shot request is retried under a new id. An interactive transaction fails with "did not happen".
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ SHORT = Constants(txn_age_max_ms=10_000, outcomes_kept_ms=10_000, watermark_ever
 
 @pytest.fixture
 def simulation(monkeypatch: pytest.MonkeyPatch) -> Iterator[Simulation]:
-    # Shards that have just begun anew may know of no time yet at which they would refuse it.
+    # A shard that has just restarted may not yet have a watermark at which it would refuse the id.
     monkeypatch.setattr(ShardState, "is_late", lambda state, txn: False)
     simulation = Simulation(7, "calm", constants=SHORT)
     try:
@@ -41,7 +43,7 @@ def simulation(monkeypatch: pytest.MonkeyPatch) -> Iterator[Simulation]:
 
 @pytest.fixture
 def driver(simulation: Simulation) -> Driver:
-    """Its gateway mints ids as if the value that it drew a moment ago were from before the leap."""
+    """Returns a driver whose gateway mints ids as if its last timestamp predated a jump of the oracle."""
     driver = simulation.cluster.driver(NODES[0])
     assert driver is not None
     gateway = driver.gateway
@@ -57,9 +59,7 @@ def over_two_shards(simulation: Simulation) -> list[tuple[str, list[Any]]]:
     return [("add", [0, -1]), ("add", [other, 1])]
 
 
-def test_after_a_leap_of_the_oracle_the_attempt_is_made_again_under_a_new_id(
-    simulation: Simulation, driver: Driver
-) -> None:
+def test_an_attempt_is_retried_under_a_new_id_after_the_oracle_jumps(simulation: Simulation, driver: Driver) -> None:
     asked = simulation.submit(over_two_shards(simulation), NODES[0], timeout_ms=8_000)
     while not driver.gateway.attempts.running:
         simulation.cluster.run(MS // 10)
@@ -69,9 +69,7 @@ def test_after_a_leap_of_the_oracle_the_attempt_is_made_again_under_a_new_id(
     assert asked.told.attempts > 1
 
 
-def test_an_interactive_transaction_that_is_older_did_not_happen_and_keeps_its_age(
-    simulation: Simulation, driver: Driver
-) -> None:
+def test_an_outdated_interactive_transaction_fails_and_keeps_its_age(simulation: Simulation, driver: Driver) -> None:
     id, ask = begun(simulation, driver)
     assert isinstance(ask(RUN, 1, over_two_shards(simulation)), list)
     driver.gateway.attempts.hear(driver.gateway.attempts.heard + at_ms(LEAP_MS))
@@ -81,7 +79,7 @@ def test_an_interactive_transaction_that_is_older_did_not_happen_and_keeps_its_a
     assert (end.info.outcome, end.info.detail) == (DID_NOT_HAPPEN, {"age": age})
 
 
-def test_who_begins_later_at_a_node_that_rested_is_younger_and_waits(simulation: Simulation) -> None:
+def test_a_later_transaction_on_an_idle_node_is_younger_and_waits(simulation: Simulation) -> None:
     driver = simulation.cluster.driver(NODES[0])
     assert driver is not None
     before = simulation.submit([("add", [1, 1])], NODES[1])
@@ -96,7 +94,7 @@ def test_who_begins_later_at_a_node_that_rested_is_younger_and_waits(simulation:
     assert isinstance(later.told, Reply)
 
 
-def test_after_a_long_rest_an_id_is_dated_by_a_fresh_value(simulation: Simulation) -> None:
+def test_an_id_gets_a_fresh_timestamp_after_a_long_idle_time(simulation: Simulation) -> None:
     driver = simulation.cluster.driver(NODES[0])
     assert driver is not None
     before = driver.gateway.attempts.heard
@@ -110,19 +108,19 @@ def test_after_a_long_rest_an_id_is_dated_by_a_fresh_value(simulation: Simulatio
 
 
 def ask(simulation: Simulation, sql: str, as_of: str = "") -> Reply | StoreError:
-    """What a client at the first node is told."""
+    """Runs a statement at the first node and returns the answer."""
     driver = simulation.cluster.driver(NODES[0])
     assert driver is not None
     told: list[Reply | StoreError] = []
     request = Request([Statement(sql)], 4_000, as_of=as_of)
     driver.gateway.submit(request, 0, False, b"", lambda name: None, told.append)
     driver.wake()
-    while not told:  # an error is told at its deadline
+    while not told:  # at the latest, an error comes at the deadline
         simulation.cluster.run(10 * MS)
     return told[0]
 
 
-def test_the_first_id_of_a_life_is_dated_by_a_fresh_value_whatever_past_was_read_before(simulation: Simulation) -> None:
+def test_the_first_id_after_a_restart_is_fresh_even_after_a_read_of_the_past(simulation: Simulation) -> None:
     read = ask(simulation, "SELECT id FROM accounts")
     assert isinstance(read, Reply)
     simulation.cluster.run(4 * SECOND)
@@ -137,7 +135,7 @@ def test_the_first_id_of_a_life_is_dated_by_a_fresh_value_whatever_past_was_read
     assert ids.time_of(ids.from_text(asked.told.id)) - read.ts >= at_ms(4_000)
 
 
-def test_what_mints_no_id_is_answered_while_the_oracle_is_away(simulation: Simulation) -> None:
+def test_requests_that_mint_no_id_are_answered_without_the_oracle(simulation: Simulation) -> None:
     read = ask(simulation, "SELECT id FROM accounts")
     assert isinstance(read, Reply)
     for driver in simulation.cluster.drivers():

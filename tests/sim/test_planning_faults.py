@@ -1,5 +1,7 @@
-"""A fault of ours in what a client's text or values make us do is told to the client, and ends no node: else the next
-one would be sent the same."""
+"""A bug that a client's statement triggers is reported to the client and does not crash the node.
+
+Otherwise the client would send the same statement to the next node and crash that one too.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ def broken(*arguments: Any) -> Any:
 
 @pytest.mark.parametrize(("module", "name"), [(plan, "parse"), (merge, "merge")])
 @pytest.mark.parametrize("steps", [[("sum", [])], [("add", [1, 1])]], ids=["read", "write"])
-def test_it_is_told_and_the_node_goes_on(monkeypatch: pytest.MonkeyPatch, module: Any, name: str, steps: Steps) -> None:
+def test_an_internal_error_is_reported_and_the_node_keeps_running(
+    monkeypatch: pytest.MonkeyPatch, module: Any, name: str, steps: Steps
+) -> None:
     simulation = Simulation(7, "calm")
 
     def ask() -> Reply | StoreError | None:
@@ -39,7 +43,7 @@ def test_it_is_told_and_the_node_goes_on(monkeypatch: pytest.MonkeyPatch, module
         with monkeypatch.context() as patch:
             patch.setattr(module, name, broken)
             error = ask()
-        if isinstance(error, Reply):  # one shard had committed it before its rows were looked at
+        if isinstance(error, Reply):  # a single shard committed before the rows were merged
             assert (name, error.results_lost, error.commit_ts > 0) == ("merge", True, True)
         else:
             assert isinstance(error, StoreError), error

@@ -1,4 +1,4 @@
-"""A client that rolls back while its commit, of a transaction that only read, is still being confirmed."""
+"""Tests a rollback that arrives while the commit of a read-only transaction is being confirmed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.sim.timeline import MS, SECOND
 
 
 @pytest.mark.parametrize("node", NODES)
-def test_a_rollback_during_the_confirmation_wins_and_everybody_is_told_the_same(node: int) -> None:
+def test_a_rollback_during_the_confirmation_wins_and_all_answers_agree(node: int) -> None:
     simulation = Simulation(11, "calm")
     try:
         simulation.set_up()
@@ -27,12 +27,12 @@ def test_a_rollback_during_the_confirmation_wins_and_everybody_is_told_the_same(
         assert (told["commit"].info.outcome, told["rollback"]) == (DID_NOT_HAPPEN, [])
         assert isinstance(told["fate"], Fate), told
         assert told["fate"].state == ABORTED
-        assert isinstance(told["writer"], Reply), "its locks are gone"
+        assert isinstance(told["writer"], Reply), "the locks were not released"
     finally:
         simulation.cluster.close()
 
 
-def test_a_rollback_after_the_confirmation_is_told_that_it_is_over() -> None:
+def test_a_rollback_after_the_confirmation_is_refused() -> None:
     simulation = Simulation(11, "calm")
     try:
         simulation.set_up()
@@ -51,7 +51,7 @@ def _driver(simulation: Simulation, node: int) -> Driver:
 
 
 def _played(simulation: Simulation, driver: Driver, rolls_back_after: int) -> dict[str, Any]:
-    """What each question was answered: "begin", "look", "commit", "rollback", "fate", and "writer" of the same rows."""
+    """Returns the answers to "begin", "look", "commit", "rollback", "fate", and a "writer" of the same rows."""
     told: dict[str, Any] = {}
 
     def within(verb: int, seq: int, name: str, looks: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""Schedules whose events can be left out one by one, and failing ones that are made smaller."""
+"""Tests that events can be left out independently, and that failing schedules shrink."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BUG = "key-not-asked-before-a-refusal"  # the first seeds find it
 CPU_SECONDS = 6
 
 
-def test_numbers_read_as_they_are_written() -> None:
+def test_event_numbers_survive_a_round_trip_through_text() -> None:
     text = "1-6,7.1-7.2,8-12,20"
     assert numbers_text(numbers_of(text)) == text
     assert numbers_of("3,7,7.1") == {(3,), (7,), (7, 1)}
@@ -29,7 +29,7 @@ def test_numbers_read_as_they_are_written() -> None:
             numbers_of(wrong)
 
 
-def test_what_is_left_out_changes_neither_plan_nor_chance_of_the_others() -> None:
+def test_leaving_events_out_does_not_change_the_others() -> None:
     whole = simulate(3, "crash")
     left_out = frozenset(event.number for event in whole.events if len(event.number) == 1 and event.number[0] % 3 == 0)
     part = simulate(3, "crash", left_out)
@@ -41,7 +41,7 @@ def test_what_is_left_out_changes_neither_plan_nor_chance_of_the_others() -> Non
 
 
 def _pretended(seed: int, asked: str, without: frozenset[Number]) -> Report:
-    """Thirty events, each of two parts; it fails when 5, 21 and the second part of 8 are there."""
+    """Fakes a run of thirty events with two parts each. It breaks agreement if 5, 21 and 8.2 are present."""
     numbers = [number for event in range(1, 31) for number in ((event,), (event, 1), (event, 2))]
     left = [number for number in numbers if number not in without and number[:1] not in without]
     fails = {(5,), (21,), (8, 2)} <= set(left)
@@ -50,7 +50,7 @@ def _pretended(seed: int, asked: str, without: frozenset[Number]) -> Report:
     return report
 
 
-def test_the_events_that_matter_are_left_and_no_others() -> None:
+def test_shrinking_keeps_exactly_the_events_that_matter() -> None:
     shrinker = Shrinker(_pretended(1, "", frozenset()), 60, _pretended)
     left = [event.number for event in shrinker.shrink().events]
     assert left == [(5,), (8,), (8, 2), (21,)]
@@ -79,5 +79,5 @@ def test_a_planted_bug_is_shrunk_and_the_printed_command_shows_it_again(tmp_path
     (command,) = re.findall(r"replay: python (.*--without .*)", told)
     assert f": {invariant}: " in run(*command.split()).splitlines()[-1]
     # Which messages the smaller run has depends on how many runs the budget allows on this machine.
-    assert re.search("├[─┼]+>│|│<[─┼]+┤", told), "no message on the chart came"
+    assert re.search("├[─┼]+>│|│<[─┼]+┤", told), "the chart shows no delivered message"
     assert "├────────>│" in run("-m", "tests.sim", "--seed", str(seed), "--shrink", "0")

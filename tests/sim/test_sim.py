@@ -1,4 +1,4 @@
-"""Fixed seeds and fresh ones, as `make sim` runs them; the profiles; that a seed is a history."""
+"""Runs fixed and fresh seeds like `make sim`, tries every profile, and checks determinism."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SEEDS = 200
 
 @pytest.mark.timeout(1_200)
 def test_fixed_and_fresh_seeds_give_sound_histories_and_reach_every_branch() -> None:
-    """As `make sim`: it names the fresh seeds, each failure with the command that replays it, and what it reached."""
+    """Prints the fresh seeds, the replay command of each failure, and the coverage table."""
     command = [sys.executable, "-m", "tests.sim", "--seeds", str(SEEDS)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     print(done.stdout)
@@ -31,8 +31,8 @@ def test_transactions_commit_under_every_profile(profile: str) -> None:
     assert report.committed >= 8
 
 
-def test_the_same_seed_is_the_same_history_to_the_byte_whatever_the_hash_seed() -> None:
-    """docs/architecture/14-invariants.md, invariant 9: in processes that hash strings differently."""
+def test_a_seed_gives_an_identical_history_whatever_the_hash_seed() -> None:
+    """Checks invariant 9 (docs/architecture/14-invariants.md) in processes that hash strings differently."""
     runs = ((3, "mixed"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
     program = f"from tests.sim.simulation import simulate; print(*[simulate(*run).trace for run in {runs}])"
     traces = set()

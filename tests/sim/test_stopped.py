@@ -1,4 +1,4 @@
-"""A store that fails when it is written or asked stops its replica; the node and its other groups go on."""
+"""A failed read or write of a store stops its replica. The node and its other groups keep running."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def is_asked(driver: Driver, group: Group, patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("happens", [ticks, is_asked])
-def test_a_store_that_fails_stops_its_replica_alone(
+def test_a_failing_store_stops_only_its_replica(
     monkeypatch: pytest.MonkeyPatch, happens: Callable[[Driver, Group, pytest.MonkeyPatch], None]
 ) -> None:
     simulation = Simulation(11, "calm")
@@ -52,7 +52,7 @@ def test_a_store_that_fails_stops_its_replica_alone(
         happens(driver, broken, monkeypatch)
         assert (broken.stopped, sound.stopped) == ("disk I/O error", "")
         assert broken.served_epoch == 0
-        driver.tick()  # it is not driven any more
+        driver.tick()  # the stopped replica gets no more ticks
         assert driver.applied_slot("s1") == -1 < driver.applied_slot("s2")
     finally:
         simulation.cluster.close()
@@ -60,7 +60,7 @@ def test_a_store_that_fails_stops_its_replica_alone(
 
 @pytest.mark.parametrize("seed", [7, 8, 9])
 def test_a_follower_whose_store_has_fallen_back_does_not_lead(seed: int) -> None:
-    """Nobody told it, and nothing was written since: what it served would be old, what it commits fit no replica."""
+    """The follower got no error and has written nothing since. As leader it would serve old data and diverge."""
     simulation = Simulation(seed, "calm")
     try:
         simulation.set_up()
@@ -80,7 +80,7 @@ def test_a_follower_whose_store_has_fallen_back_does_not_lead(seed: int) -> None
         leader.wake()
         for _ in range(100):
             simulation.cluster.run(10 * MS)
-            assert heir.groups[code].served_epoch == 0, "it leads"
+            assert heir.groups[code].served_epoch == 0, "the follower became the leader"
         assert "is not at the applied slot" in heir.groups[code].stopped
         asked = simulation.submit([("add", [account, 1])], heir.node, timeout_ms=8_000)
         simulation.cluster.run(8 * SECOND)

@@ -1,6 +1,6 @@
-"""Virtual time: a heap of things to do. Nothing else in the simulator waits.
+"""Implements virtual time as a heap of callbacks. Nothing else in the simulator waits.
 
-*Invariants*: what is due at the same time happens in the order it was planned in; time never goes back.
+*Invariants*: callbacks that are due at the same time run in the order of scheduling, and time never goes back.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ MS = 1_000
 
 
 class Timeline:
-    """`at(delay, then)` plans; `run_until` does everything that is due until then."""
+    """`at` schedules a callback, and `run_until` runs all callbacks that are due by the given time."""
 
     def __init__(self) -> None:
         self.now = 0

@@ -1,8 +1,7 @@
-"""What the chosen logs say: one log per group, and the state that a plain reading of it gives.
+"""Keeps the chosen log of each group, and derives the reference state from it with a simple interpreter.
 
-Every replica's applied entries are compared with it at every step; an entry that is new to it is read here, with the
-invariants of docs/architecture/14-invariants.md in mind. The checks at the end of a run (history.py) take this for the
-truth.
+Every entry that a replica applies is compared with this log. A new entry is interpreted and checked against
+docs/architecture/14-invariants.md. The final checks (history.py) use this state as the truth.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ Version = tuple[int, bytes, list[Any] | None]  # commit_ts, txn, row (None: dele
 
 
 class ShardTruth:
-    """One shard's log, read entry by entry."""
+    """Interprets one shard's log entry by entry."""
 
     def __init__(self, truth: Truth, group: str) -> None:
         self.truth = truth
@@ -62,7 +61,7 @@ class ShardTruth:
         self.prepared: dict[bytes, PrepareTxn] = {}
         self.outcomes: dict[bytes, tuple[bool, int]] = {}
         self.tables: dict[int, TableDef] = {}
-        self.dropped: dict[int, int] = {}  # when, by table
+        self.dropped: dict[int, int] = {}  # table -> timestamp of its drop
         self.rows: dict[tuple[int, tuple[Any, ...]], list[Version]] = {}
         self.marks = Marks()
 
@@ -80,21 +79,21 @@ class ShardTruth:
             self.outcomes[entry.txn] = (False, 0)
 
     def _move(self, entry: MoveMarks) -> None:
-        """Outcomes stay known here: this remembers what the shards forget."""
+        """Checks and moves the watermarks. Unlike a shard, this class keeps all outcomes."""
         old = self.marks
         new = Marks(max(old.late, entry.late), max(old.home, entry.home), max(old.horizon, entry.horizon))
-        demand(new.home <= new.late, "forgetting", f"{self.group} forgets as a home what it would still take: {new}")
+        demand(new.home <= new.late, "forgetting", f"{self.group} forgets outcomes of ids that it still accepts: {new}")
         kept = self.truth.constants
         ages = (kept.txn_age_max_ms, kept.outcomes_kept_ms, kept.history_kept_ms)
         for mark, age_ms in zip((entry.late, entry.home, entry.horizon), ages, strict=True):
-            words = f"{self.group} lets go of what is younger than promised"
+            words = f"{self.group} forgets data earlier than promised"
             demand(not self.truth.is_younger(mark, age_ms), "forgetting", words)
         for txn in self.prepared:
             demand(ids.time_of(txn) > new.late, "forgetting", f"{self.group} passes {txn.hex()}, which is prepared")
         self.marks = new
 
     def _is_late(self, txn: bytes) -> bool:
-        """It takes no effect: a record of it may be gone. (Here it is not, so what did take effect is found out.)"""
+        """Returns whether shards must ignore the id, because they may have forgotten its record."""
         return ids.time_of(txn) <= self.marks.late
 
     def _prepare(self, entry: PrepareTxn) -> None:
@@ -106,9 +105,7 @@ class ShardTruth:
     def _commit(self, entry: CommitTxn) -> None:
         if entry.txn in self.outcomes or self._is_late(entry.txn):
             return
-        demand(
-            ids.home_of(entry.txn) == self.group, "3 one decision", f"{self.group} is not the home of what it commits"
-        )
+        demand(ids.home_of(entry.txn) == self.group, "3 one decision", f"{self.group} commits an id of another home")
         self._check_locks(entry)
         if entry.commit_ts:
             self.truth.on_committed(entry.txn, entry.commit_ts, [self.group])
@@ -121,22 +118,16 @@ class ShardTruth:
         prepared = self.prepared.pop(entry.txn, None)
         if prepared is None:
             known = self.outcomes.setdefault(entry.txn, (False, 0))
-            demand(
-                known[0] == entry.commit, "3 one decision", f"{self.group} ends {entry.txn.hex()} twice, differently"
-            )
+            demand(known[0] == entry.commit, "3 one decision", f"{self.group} gives {entry.txn.hex()} two outcomes")
             return
         decided = self.truth.decisions.get(entry.txn)
         if entry.commit:
-            demand(
-                decided is not None and decided.commit, "3 one decision", f"{self.group} commits what was not decided"
-            )
-            assert decided is not None, "just demanded"
+            demand(decided is not None and decided.commit, "3 one decision", f"{self.group} commits without a decision")
+            assert decided is not None, "checked above"
             demand(decided.commit_ts == entry.commit_ts, "4 atomicity", f"{self.group} commits at another timestamp")
-            demand(
-                self.group in decided.participants, "4 atomicity", f"{self.group} is no participant of what it commits"
-            )
+            demand(self.group in decided.participants, "4 atomicity", f"{self.group} commits but is not a participant")
         else:
-            demand(decided is None or not decided.commit, "3 one decision", f"{self.group} aborts what is committed")
+            demand(decided is None or not decided.commit, "3 one decision", f"{self.group} aborts a committed id")
             self.truth.aborted_at_shard.add(entry.txn)
         self.outcomes[entry.txn] = (entry.commit, entry.commit_ts)
         if entry.commit:
@@ -146,7 +137,7 @@ class ShardTruth:
 
     def _define(self, ddl: Ddl, ts: int) -> None:
         if isinstance(ddl, CreateTable):
-            demand(ddl.table.id not in self.tables, "15 tables", f"{self.group}: table {ddl.table.id} is made twice")
+            demand(ddl.table.id not in self.tables, "15 tables", f"{self.group}: table {ddl.table.id} is created twice")
             self.tables[ddl.table.id] = ddl.table
         elif isinstance(ddl, AddColumns):
             self.tables[ddl.table.id] = ddl.table
@@ -156,7 +147,7 @@ class ShardTruth:
                     ts, txn, row = versions[-1]
                     versions[-1] = (ts, txn, [*row, *more])
         else:
-            demand(ddl.table_id not in self.dropped, "15 tables", f"{self.group}: table {ddl.table_id} ends twice")
+            demand(ddl.table_id not in self.dropped, "15 tables", f"{self.group} drops table {ddl.table_id} twice")
             self.dropped[ddl.table_id] = ts
 
     def _check_locks(self, entry: PrepareTxn | CommitTxn) -> None:
@@ -180,14 +171,14 @@ class ShardTruth:
         images = [image for image in images if image.table != CATALOG_TABLE]
         for image in images:
             is_there = image.table in self.tables and image.table not in self.dropped
-            demand(is_there, "15 tables", f"{self.group}: {txn.hex()} writes table {image.table}, which is not there")
+            demand(is_there, "15 tables", f"{self.group}: {txn.hex()} writes the missing table {image.table}")
             fits = image.row is None or len(image.row) == len(self.tables[image.table].columns)
             demand(fits, "15 tables", f"{self.group}: {txn.hex()} writes a row of another shape: {image.row}")
             if image.old_key is not None:
                 versions = self.rows.get((image.table, tuple(image.old_key)), [])
                 known = versions[-1] if versions else (0, b"", None)
                 exact = known[2] is not None and known[0] == image.old_ts
-                demand(exact, "10 images", f"{self.group}: {txn.hex()} replaces a version that is not there")
+                demand(exact, "10 images", f"{self.group}: {txn.hex()} replaces a version that does not exist")
                 versions.append((ts, txn, None))
                 demand(known[0] < ts, "10 images", f"{self.group}: _ts does not rise at {image.old_key}")
         for image in images:
@@ -211,9 +202,11 @@ class ShardTruth:
 
 
 class Truth:
-    """All groups. `committed`: id -> commit_ts; `unchanged`: those that a record keeps from changing anything;
-    `only_read`: those of which their gateway says that they changed nothing and are committed;
-    `decisions`: the first for each id of a coordinator home."""
+    """The reference state of all groups.
+
+    `committed` maps ids to their commit_ts. `unchanged` has the ids that a log records as committed without changes,
+    and `only_read` those that their gateway reports as such. `decisions` has a coordinator's first decision per id.
+    """
 
     def __init__(self) -> None:
         self.changes_of_members = 0
@@ -231,23 +224,23 @@ class Truth:
         self.undone: set[bytes] = set()
         self.keys: dict[bytes, KeyRecord] = {}
         self.newest = 0  # the largest commit_ts in any log
-        self.constants = Constants()  # of the run
-        self.timeline = Timeline()  # of the run
-        self._asked: list[tuple[int, int]] = []  # when each value of the oracle was asked for, in this order
+        self.constants = Constants()  # replaced by the run's constants
+        self.timeline = Timeline()  # replaced by the run's timeline
+        self._asked: list[tuple[int, int]] = []  # (time of the request, timestamp) for the oracle, sorted
         self._stamps: dict[int, bytes] = {}
 
     def on_entries(self, group: str, position: int, entries: list[Entry]) -> int:
-        """Entries applied by a replica that has applied `position` slots in its life; the new position."""
+        """Checks the entries that a replica applies after the slot `position`, and returns its new position."""
         log = self.logs.setdefault(group, [])
         for entry in entries:
             position += 1
-            demand(entry.slot == position, "1 agreement", f"{group}: slot {entry.slot} comes where {position} is due")
+            demand(entry.slot == position, "1 agreement", f"{group}: expected slot {position}, got {entry.slot}")
             if position <= len(log):
                 known = log[position - 1]
-                demand(known == entry, "1 agreement", f"{group}: slot {position} is {known} and {entry}")
+                demand(known == entry, "1 agreement", f"{group}: slot {position} is both {known} and {entry}")
             else:
                 newest = log[-1].epoch if log else 0
-                demand(entry.epoch >= newest or not entry.data, "1 agreement", f"{group}: an old epoch behind a newer")
+                demand(entry.epoch >= newest or not entry.data, "1 agreement", f"{group}: the epoch goes backwards")
                 log.append(entry)
                 self._read(group, entry)
         return position
@@ -273,7 +266,7 @@ class Truth:
                 demand(group == "c1", "14 oracle", "a reservation outside the oracle's group")
 
     def _forget(self, group: str, entry: ForgetDecisions) -> None:
-        """Decisions stay known here: this remembers what the homes forget."""
+        """Checks and moves a home's watermark. Unlike a home, this class keeps all decisions."""
         for txn in self.undone:
             passes = ids.home_of(txn) == group and ids.time_of(txn) <= entry.until
             demand(not passes, "forgetting", f"{group} forgets {txn.hex()}, which is committed and not done")
@@ -300,7 +293,7 @@ class Truth:
         for txn in entry.txns:
             for group in self.participants.get(txn, ()):
                 ended = txn in self.shards[group].outcomes
-                demand(ended, "forgetting", f"{txn.hex()} is done, and has not ended at {group}")
+                demand(ended, "forgetting", f"{txn.hex()} is marked as done but has not ended at {group}")
             self.undone.discard(txn)
 
     def _decide(self, group: str, decision: DecideTxn) -> None:
@@ -313,11 +306,11 @@ class Truth:
         self.decisions[decision.txn] = decision
         if decision.commit:
             right = decision.txn not in self.aborted_at_shard
-            demand(right, "3 one decision", f"{decision.txn.hex()} is committed and was aborted at a shard before")
+            demand(right, "3 one decision", f"{decision.txn.hex()} was committed after a shard had aborted it")
             self.on_committed(decision.txn, decision.commit_ts, decision.participants)
 
     def on_committed(self, txn: bytes, ts: int, participants: list[str]) -> None:
-        demand(ts not in self._stamps, "14 oracle", f"{txn.hex()} and another are committed at the same {ts}")
+        demand(ts not in self._stamps, "14 oracle", f"{txn.hex()} shares its commit_ts {ts} with another transaction")
         self._stamps[ts] = txn
         self.newest = max(self.newest, ts)
         self.committed[txn] = ts
@@ -325,15 +318,17 @@ class Truth:
         self.participants[txn] = participants
 
     def is_younger(self, ts: int, age_ms: int, now: int = 0) -> bool:
-        """Was `ts` given less than `age_ms` before `now` (0: at this moment)? By the simulator's time, whatever the
-        clocks of nodes show: a value that was asked for since then is not above it."""
+        """Returns whether `ts` was issued less than `age_ms` before `now`, which defaults to the present.
+
+        This uses simulator time, not the nodes' clocks: `ts` is young if the first value requested since then is <= it.
+        """
         since = (now or self.timeline.now) - age_ms * MS
         first = bisect_right(self._asked, (since, FOREVER))
         return first < len(self._asked) and self._asked[first][1] <= ts
 
     def on_given(self, node: int, ts: int, after: int, asked_at: int) -> None:
-        """The oracle gave `ts` to one who asked when `after` was the largest value given."""
-        demand(ts not in self.given, "14 oracle", f"{ts} is given twice")
-        demand(ts > after, "14 oracle", f"{ts} is given although {after} was given before it was asked for")
+        """Checks a timestamp from the oracle. `after` was the largest issued timestamp when it was requested."""
+        demand(ts not in self.given, "14 oracle", f"{ts} was issued twice")
+        demand(ts > after, "14 oracle", f"{ts} was issued although {after} had been issued before its request")
         self.given[ts] = node
         insort(self._asked, (asked_at, ts))

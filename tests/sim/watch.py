@@ -1,7 +1,7 @@
-"""The checks' eyes on a life of a node: wraps what the driver built, from outside, before anything happens.
+"""Attaches the checks to each new process, by wrapping the driver's objects before they handle any event.
 
-What is seen at every step: applied entries against the truth, leadership before an own entry, oracle values, and the
-ids of the attempts of each operation.
+The wrappers compare applied entries with truth.py, check that a leader applies an entry of its own before it serves,
+check the oracle's timestamps, and record the ids of each operation's attempts.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """`of_request` finds the operation of a request by identity."""
+    """Installs the wrappers. `of_request` maps the `id()` of a request to its operation."""
 
     def __init__(self, truth: Truth) -> None:
         self.truth = truth
@@ -44,7 +44,7 @@ class Watch:
 
     def on_start(self, life: Life) -> None:
         driver = life.driver
-        assert driver is not None, "a life that starts has a driver"
+        assert driver is not None, "a running node has a driver"
         for group in driver.groups.values():
             self._watch_machine(group)
         self._watch_exchanges(driver)
@@ -79,7 +79,7 @@ class Watch:
         machine.apply, machine.lead = watched_apply, watched_lead
 
     def _watch_exchanges(self, driver: Driver) -> None:
-        """A store that came from another replica gets a new state machine."""
+        """Watches the new state machine that a replica gets when it installs another replica's store."""
         build = driver.build_machine
 
         def watched(group: Group) -> None:
@@ -108,12 +108,12 @@ class Watch:
         begin = driver.gateway.attempts.begin
 
         def watched(attempt: Attempt) -> None:
-            if attempt.txn in driver.gateway.sessions.open:  # its client has said whose it is
+            if attempt.txn in driver.gateway.sessions.open:  # sessions.py has already registered its operation
                 begin(attempt)
                 return
             operation = self.of_request[id(attempt._accept.__self__.request)]  # type: ignore[attr-defined]
             for before in operation.txns:
-                words = f"{before.hex()} was retried, and is committed"
+                words = f"{before.hex()} was retried although it is committed"
                 demand(before not in self.truth.committed, "6 exactly once", words)
             operation.txns.append(attempt.txn)
             self.of_txn[attempt.txn] = operation
@@ -124,7 +124,7 @@ class Watch:
         self._watch_ends(driver.gateway)
 
     def _watch_ends(self, gateway: Gateway) -> None:
-        """What it knows of those that no log need know of."""
+        """Records the gateway's read-only commits, which need not appear in any log."""
         note_end, ended = gateway.attempts.note_end, gateway.sessions.on_ended
 
         def watched_end(txn: bytes, state: str, why: str) -> None:
@@ -140,13 +140,13 @@ class Watch:
         gateway.attempts.note_end, gateway.sessions.on_ended = watched_end, watched_ended  # type: ignore[method-assign]
 
     def look_often(self, cluster: Cluster) -> None:
-        """From now on, for ever."""
+        """Checks the locks and clocks now, and then every LOOK_EVERY."""
         self.locks.look(cluster)
         self.clocks.look(cluster)
         cluster.timeline.at(LOOK_EVERY, lambda: self.look_often(cluster))
 
     def look(self, drivers: list[Driver], lost: set[tuple[int, str]]) -> None:
-        """A replica that stopped is a violation, unless its store was `lost` (node, group) under it."""
+        """Raises Violation for a stopped replica, unless its (node, group) is in `lost`."""
         for driver in drivers:
             for group in driver.groups.values():
                 if group.stopped and (driver.node, group.group) not in lost:
@@ -154,7 +154,7 @@ class Watch:
 
 
 def _forgotten(machine: Any, entries: list[Entry]) -> list[bytes]:
-    """The ids below the mark that these entries want to decide, and of which nothing is known."""
+    """Returns the expired ids without a known decision that these entries try to decide."""
     if not isinstance(machine, Coordinator):
         return []
     decoded = [

@@ -1,7 +1,7 @@
-"""The counterfeit world of one life of a node: clock, chance, threads.
+"""Simulates the clock, the random numbers and the threads of one process.
 
-The clock runs ahead or behind, drifts and jumps. A job "in a thread" runs after a while, its answer comes after
-another; so does the work of a helper process, which sees the store as it is when it begins.
+The clock has an offset, drifts and jumps. A job "in a thread" runs after a random delay, and its result arrives after
+another. A helper process works the same way, and sees the store as it is when the job starts.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EPOCH_MS = 1_700_000_000_000
 
 
 class Clock:
-    """A node's wall clock; it outlives the node's lives."""
+    """A node's wall clock, which survives restarts."""
 
     def __init__(self, timeline: Timeline, rng: random.Random) -> None:
         self.timeline = timeline
@@ -36,14 +36,14 @@ class Clock:
         return EPOCH_MS + self.offset_ms + int(self.timeline.now * self.rate) // MS
 
     def run_at(self, rate: float) -> None:
-        """From now on, without a jump."""
+        """Changes the rate without a jump."""
         shown_ms = self.read_ms()
         self.rate = rate
         self.offset_ms += shown_ms - self.read_ms()
 
 
 class SimWorld:
-    """`World` of nodes/runtime/world.py."""
+    """Implements `World` of nodes/runtime/world.py."""
 
     def __init__(self, life: Life, rng: random.Random) -> None:
         self.rng = rng
@@ -91,7 +91,7 @@ class SimWorld:
                 return work.run(cast(Engine, store))
             except StoreDamaged as error:
                 raise DamageMet(str(error)) from error
-            except (ReplicaStopped, apsw.ConnectionClosedError) as error:  # the latter: it was set aside meanwhile
+            except (ReplicaStopped, apsw.ConnectionClosedError) as error:  # a store that was set aside is closed
                 raise Unavailable(f"the file could not be read: {error}") from error
 
         def answered(result: Any, error: BaseException | None) -> None:

@@ -1,4 +1,4 @@
-"""One statement to PostgreSQL and to the store: what each answers, in one form that compares."""
+"""Runs a statement on PostgreSQL and on the store, and makes the answers comparable."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _TYPES = {
     23: "INT", 20: "BIGINT", 25: "TEXT", 16: "BOOLEAN", 1700: "NUMERIC", 701: "DOUBLE PRECISION", 17: "BYTEA",
     2950: "UUID", 1184: "TIMESTAMPTZ",
 }  # fmt: skip
-LAST_DIGITS = 1e-12  # in which two orders of adding may differ
+LAST_DIGITS = 1e-12  # the relative difference allowed between sums in different orders
 
 
 class Answer(NamedTuple):
@@ -33,14 +33,14 @@ class Answer(NamedTuple):
 
 
 class Postgres:
-    """A connection whose statements are undone at the end."""
+    """A connection that rolls each statement back unless `keep` is set."""
 
     def __init__(self, address: str) -> None:
         self.connection = psycopg.connect(address, autocommit=True, cursor_factory=RawCursor, prepare_threshold=None)
         self.connection.execute("SET TimeZone = 'UTC'")
 
     def ask(self, sql: str, params: Sequence[Any] = (), keep: bool = False) -> Answer:
-        """Parameters go as text of unknown type, so that PostgreSQL infers their types as the store does."""
+        """Sends parameters as untyped text, so that PostgreSQL infers their types as the store does."""
         given = [_as_text(value) for value in params]
         with self.connection.cursor() as cursor:
             cursor.execute("BEGIN")
@@ -62,7 +62,7 @@ def _as_text(value: Any) -> str | None:
 
 
 def _plain(value: Any) -> Any:
-    """In a form that compares: NaN equals itself, -0 is not 0, the scale of a NUMERIC counts."""
+    """Returns a comparable form in which NaN equals itself, -0 differs from 0, and the scale of a NUMERIC matters."""
     if isinstance(value, Decimal):
         return f"{value:f}"
     if isinstance(value, datetime):
@@ -82,7 +82,7 @@ def ask_store(
 
 
 def difference(sql: str, theirs: Answer, ours: Answer) -> str:
-    """Empty when the answers agree or the store refused; else what differs."""
+    """Describes how the answers differ. Returns "" if they agree or the store does not support the statement."""
     if ours.error == "0A000" or (theirs.error and theirs.error == ours.error):
         return ""
     if theirs.error or ours.error:
@@ -97,7 +97,7 @@ def difference(sql: str, theirs: Answer, ours: Answer) -> str:
 
 
 def _same_rows(columns: list[tuple[str, str]], mine: list[list[Any]], yours: list[list[Any]]) -> bool:
-    """A DOUBLE PRECISION may be the sum of others, whose last digits depend in PostgreSQL on the order of the rows."""
+    """Compares doubles approximately, because the last digits of a sum in PostgreSQL depend on the row order."""
     inexact = [type == "DOUBLE PRECISION" for _, type in columns]
     return all(
         one == other or (near and _nearly(one, other))
@@ -111,8 +111,11 @@ def _nearly(one: str | None, other: str | None) -> bool:
 
 
 def _excused(sql: str, theirs: str, ours: str) -> bool:
-    """Of several faults either may be told first; which rows meet a fault at all is for PostgreSQL's planner, unless
-    it is one row or all."""
+    """Returns whether different errors are acceptable.
+
+    A statement with several faults may report any of them. PostgreSQL's planner decides which rows are evaluated and
+    can raise a data error, unless the statement reads exactly one row or all rows.
+    """
     if theirs and ours:
         return "42601" in (theirs, ours) or {theirs[:2], ours[:2]} <= {"22", "23"}
     one_row = "WHERE id = " in sql or not any(word in sql for word in ("WHERE", "HAVING", "LIMIT", "OFFSET"))

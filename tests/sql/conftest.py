@@ -9,7 +9,7 @@ from tests.sql.store import Store
 
 @pytest.fixture
 def bank() -> Store:
-    """Accounts 1 to 9 with 100 each, over three shards."""
+    """Creates accounts 1 to 9, with a balance of 100 each, on three shards."""
     store = Store()
     store.execute(
         "CREATE TABLE accounts (id BIGINT PRIMARY KEY, owner TEXT NOT NULL DEFAULT 'nobody', "

@@ -1,4 +1,4 @@
-"""Statements that are nearly right: one that is, changed in a place or two, as a typing error or a program would."""
+"""Mutates valid statements in the way that a typo or a faulty program would."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _INSERTED = (
 
 
 def mutated(rng: random.Random, sql: str) -> str:
-    """One or two changes."""
+    """Returns the statement with one or two random changes."""
     pieces = _PIECES.findall(sql)
     for _ in range(rng.choice((1, 1, 2))):
         place = rng.randrange(len(pieces))

@@ -1,6 +1,6 @@
-"""Random statements over one table, from a seed: expressions of every type, some ill-typed, some without parentheses.
+"""Generates random statements on one table, with expressions of every type. Some are ill-typed.
 
-Parentheses are left out on purpose in places: whoever groups operators differently is found out.
+Some parentheses are left out on purpose, to expose differences in operator precedence.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _LITERALS = {
 
 
 def rows(rng: random.Random, count: int) -> list[tuple[object, ...]]:
-    """Rows of the table in order of its columns."""
+    """Returns random rows with the values in column order."""
     return [
         (
             number,
@@ -64,7 +64,7 @@ def rows(rng: random.Random, count: int) -> list[tuple[object, ...]]:
 
 
 class Generator:
-    """Expressions and statements; `wrong` is the chance that an operand is of any type."""
+    """Generates expressions and statements. `wrong` is the probability that an operand gets a random type."""
 
     def __init__(self, rng: random.Random, wrong: float = 0.03) -> None:
         self.rng = rng
@@ -173,7 +173,7 @@ class Generator:
         ][kind - 3]
 
     def _other(self, type: str, depth: int) -> str:
-        """BYTEA, UUID, TIMESTAMPTZ."""
+        """Returns an expression of type BYTEA, UUID or TIMESTAMPTZ."""
         if self.rng.random() < 0.5:
             return self._branches(type, depth)
         if type == "BYTEA" and self.rng.random() < 0.6:
@@ -294,7 +294,7 @@ class Generator:
         return f"SELECT {listed} FROM t{self.where()}"
 
     def _groups(self) -> str:
-        """GROUP BY one or two keys, sometimes with columns that stand in none."""
+        """Returns a query that groups by one or two keys, and sometimes selects ungrouped columns."""
         rng = self.rng
         keys = [self.expression(self._any(), rng.choice((0, 0, 0, 1))) for _ in range(rng.choice((1, 1, 2)))]
         keys = ["id", *keys] if rng.random() < 0.15 else keys
@@ -338,7 +338,7 @@ class Generator:
         return "DEFAULT" if self.rng.random() < 0.1 else self.expression(type, 2)
 
     def _constant(self, type: str) -> str:
-        """An expression without columns."""
+        """Returns an expression without columns."""
         if self.rng.random() < 0.1:
             return "DEFAULT"
         wanted = self._any() if self.rng.random() < 0.15 else type

@@ -1,7 +1,7 @@
-"""A small store for tests of the SQL floor: shards are in-memory databases, a statement is a transaction of its own.
+"""A small store for tests of the SQL layer. Shards are in-memory databases, and each statement is a transaction.
 
-The tables lie as the engine lays them; rows have `_ts` 0. Every SELECT also runs as a snapshot, and without pushdown
-when asked, and must give the same rows.
+Tables have the engine's layout, and rows have `_ts` 0. Every SELECT also runs as a snapshot read, which must give the
+same rows. Pushdown can be turned off.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NOW = 1_900_000_000_123_456
 
 
 class Store:
-    """`execute` plans, binds, runs on every shard concerned and merges. It is its own catalog."""
+    """`execute` plans, binds, runs on the affected shards and merges. The store is also its own catalog."""
 
     def __init__(self, shards: int = 3) -> None:
         self.shards = shards
@@ -89,8 +89,8 @@ class Store:
         return ShardRows(rows, count)
 
     def _define(self, shard: int, fragment: Fragment) -> None:
-        """Tried, undone and then carried out, as a shard does between its vote and the outcome."""
-        assert fragment.ddl is not None, "a DDL statement"
+        """Tries the DDL, undoes it and then applies it, as a shard does between its vote and the outcome."""
+        assert fragment.ddl is not None, "the fragment has no DDL"
         self.databases[shard].execute("SAVEPOINT tried")
         try:
             self.held[shard].attempt(fragment.ddl)
@@ -119,7 +119,7 @@ class Store:
         same = (
             len(one) == len(other) if any(" LIMIT " in part.sql for part in bound.fragments.values()) else one == other
         )
-        assert same, f"a snapshot of unchanged rows shows the same rows: {one} and {other}"
+        assert same, f"a snapshot of unchanged rows shows other rows: {one} and {other}"
 
 
 _EVERY_TABLE = [(table, 0) for table in range(1, 1_000)]

@@ -1,6 +1,6 @@
-"""The store's answers beside PostgreSQL 15's: known traps, and statements from a seed, over three shards.
+"""Compares the store on three shards with PostgreSQL 15, on known traps and on random statements.
 
-An answer is the same, or an error with the same sqlstate, or a refusal (0A000).
+The store must give the same answer, fail with the same sqlstate, or refuse the statement as unsupported (0A000).
 """
 
 from __future__ import annotations
@@ -129,14 +129,14 @@ def compare(theirs, ours, sql, params=()):
 
 
 def pushed_or_not(sql, pushed, whole):
-    """To the last digit the same, in the order of the statement or in any. A LIMIT may spare it rows with a fault."""
+    """Describes any difference that pushdown makes. A pushed LIMIT may skip rows that would raise an error."""
     rows = [answer.rows if "ORDER BY" in sql else sorted(answer.rows, key=repr) for answer in (pushed, whole)]
     is_spared = whole.error[:2] == "22" and ("LIMIT" in sql or "OFFSET" in sql)
     is_same = rows[0] == rows[1] and pushed.error == whole.error
     return "" if is_same or is_spared else f"with pushdown {pushed}; without {whole}"
 
 
-def test_known_traps(theirs, ours):
+def test_known_traps_agree_with_postgresql(theirs, ours):
     found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS] for line in compare(theirs, ours, sql)]
     assert not found, "\n".join(found)
 
@@ -147,7 +147,7 @@ def test_parameters_take_the_types_that_postgresql_gives_them(theirs, ours):
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_random_statements(theirs, ours, seed):
+def test_random_statements_agree_with_postgresql(theirs, ours, seed):
     rng = random.Random(seed)
     generator = Generator(rng)
     found, outcomes = [], Counter()
@@ -160,4 +160,4 @@ def test_random_statements(theirs, ours, seed):
         found += [f"{sql}: {told}"] if told else []
         outcomes[got.error == "0A000"] += 1
     assert not found, f"seed {seed}\n" + "\n".join(found)
-    assert outcomes[True] < MOST_REFUSED * ROUNDS, "most statements are answered"
+    assert outcomes[True] < MOST_REFUSED * ROUNDS, "too many statements were refused"

@@ -1,6 +1,6 @@
-"""No text that a client sends keeps a node's loop busy: what took seconds or minutes ends at once.
+"""No text from a client can keep a node's event loop busy. These inputs once took seconds or minutes.
 
-The bound is generous, for a busy machine is no failure; each of these took many times as long.
+The time limit is generous to allow for a busy machine. Each input used to exceed it many times over.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from tests.sql.store import Store
 
 MOST_SECONDS = 5.0
 LONG = 1_000_000  # characters
-SHORT, MOST_CALLS = 1_000, 500_000  # characters; calls and returns, of which 230,000 for a text of 1,000 tokens
+SHORT, MOST_CALLS = 1_000, 500_000  # characters; calls and returns (a text of 1,000 tokens needs 230,000)
 
 
 @contextmanager
 def soon():
-    """Of CPU time: other tests may run beside this one."""
+    """Limits CPU time rather than wall time, because other tests may run in parallel."""
     started = time.thread_time()
     yield
     assert time.thread_time() - started < MOST_SECONDS
@@ -33,7 +33,7 @@ def soon():
 
 @pytest.mark.parametrize("type", ["INT", "BIGINT", "BOOLEAN", "NUMERIC", "DOUBLE PRECISION", "BYTEA", "UUID"])
 @pytest.mark.parametrize("text", ["9", "0", " ", ".", "1.9", "\\x", "a "], ids=repr)
-def test_a_text_that_is_no_value_is_refused_in_a_time_that_grows_with_it(type, text):
+def test_a_long_invalid_literal_is_refused_quickly(type, text):
     whole = text + text[-1] * LONG + "!"
     with soon(), pytest.raises(BadRequest):
         types.from_text(whole if type != "BYTEA" else "\\x" + whole, type)
@@ -49,13 +49,13 @@ def test_a_text_that_is_no_value_is_refused_in_a_time_that_grows_with_it(type, t
     ],
     ids=["a long run", "many runs", "a run that nearly repeats", "a run at the beginning"],
 )
-def test_a_text_that_is_not_like_a_pattern_is_told_soon(text, pattern):
+def test_a_like_mismatch_is_found_quickly(text, pattern):
     with soon():
         assert like(text, pattern, "\\") == 0
 
 
 @pytest.mark.parametrize("pattern", ["%a_b%", "%" + "a_" * 5_000 + "b%", "%" + "a" * 50_000 + "_b%"], ids=len)
-def test_what_a_run_with_an_underscore_may_cost_has_a_bound(pattern):
+def test_the_cost_of_a_pattern_with_underscores_is_bounded(pattern):
     with soon(), pytest.raises(TooLarge):
         like("a" * LONG, pattern, "\\")
     prose = "The quick brown fox jumps over the lazy dog. " * 20_000
@@ -82,12 +82,12 @@ def test_what_a_run_with_an_underscore_may_cost_has_a_bound(pattern):
     ],
     ids=lambda value: str(value)[:40] if isinstance(value, str) else "",
 )
-def test_a_number_of_too_many_digits_is_refused_as_such(sql, params):
+def test_a_number_with_too_many_digits_is_refused(sql, params):
     with pytest.raises(NotSupported, match=r"digits|characters"):
         Store().execute(sql, params)
 
 
-def test_a_number_of_many_digits_is_worked_with():
+def test_arithmetic_works_on_numbers_with_many_digits():
     found = Store().execute("SELECT 1e-1990 * 1e-1990 > 0, 1e990 * 1e990 / 3e1980 < 1, 1e990 % 7, -1e-990 < 0")
     assert found.rows == [[True, True, str(10**990 % 7), True]]
 
@@ -108,7 +108,7 @@ def nested(text: str, innermost: str) -> str:
     ],
     ids=["CASE", "BETWEEN", "IN", "OR"],
 )
-def test_what_is_compared_several_times_does_not_double_with_each_nesting(bank, sql):
+def test_repeated_operands_do_not_double_with_each_nesting_level(bank, sql):
     with soon(), suppress(NotSupported):  # "a condition of this size"
         plan(f"SELECT {sql} FROM accounts", bank)
 
@@ -128,7 +128,7 @@ def test_a_statement_that_would_take_long_to_plan_is_refused(bank, sql):
 
 
 def repeated(head: str, unit: str, tail: str = "", separator: str = ",") -> str:
-    """As often as it fits into a short text."""
+    """Repeats `unit` as often as it fits into SHORT characters."""
     count = (SHORT - len(head + tail)) // len(unit + separator)
     return head + separator.join([unit] * count) + tail
 
@@ -158,7 +158,7 @@ def enclosed(before: str, innermost: str, after: str, head: str = "SELECT ") -> 
     ids=lambda sql: sql[:30],
 )
 def test_a_short_text_is_planned_with_little_work(bank, sql):
-    """Work is counted and not timed, so that a busy machine makes no difference; what would never end is stopped."""
+    """Counts calls rather than time, so that machine load does not matter and runaway planning is stopped."""
     bank.execute(f"CREATE TABLE wide (a INT PRIMARY KEY, {', '.join(f'c{i} INT' for i in range(999))})")
     calls = 0
 

@@ -1,4 +1,4 @@
-"""What docs/sql.md says is answered and what refused."""
+"""The examples and limits in docs/sql.md are true."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def statements(refused: bool) -> list[str]:
     return [statement.strip() for text in blocks for statement in re.split(r";\n", text) if statement.strip()]
 
 
-def test_what_is_shown_is_answered():
+def test_the_supported_examples_run():
     store = Store()
     given = [store.execute(sql) for sql in statements(refused=False)]
     assert len(given) > 10
@@ -30,7 +30,7 @@ def test_what_is_shown_is_answered():
 
 
 @pytest.mark.parametrize("sql", statements(refused=True))
-def test_what_is_said_to_be_refused_is(sql):
+def test_the_unsupported_examples_are_refused(sql):
     with pytest.raises(NotSupported) as caught:
         Store().execute(sql)
     assert caught.value.info.sqlstate == "0A000"
@@ -40,7 +40,7 @@ def insert(first, count):
     return "INSERT INTO t VALUES " + ", ".join(f"({number}, 2, 3, 4)" for number in range(first, first + count))
 
 
-# What the page says -> a statement of that size, and its parameters.
+# Maps the pattern of a documented limit to a function that builds a statement of that size with its parameters.
 BOUNDS = {
     r"an INSERT of ([\d,]+) rows of four values": lambda count: (insert(0, count),),
     r"text has at most ([\d,]+) characters": lambda count: (f"SELECT '{'a' * (count - 9)}'",),
@@ -66,7 +66,7 @@ def store():
 
 
 @pytest.mark.parametrize("pattern", BOUNDS)
-def test_a_bound_lies_where_the_page_says(store, pattern):
+def test_each_limit_is_as_documented(store, pattern):
     count = number_told(pattern)
     (sql, *params), (longer, *others) = map(BOUNDS[pattern], (count, count + 1))
     store.execute(sql, params)
@@ -74,7 +74,7 @@ def test_a_bound_lies_where_the_page_says(store, pattern):
         store.execute(longer, others)
 
 
-def test_a_result_has_as_many_rows_as_the_page_says(store):
+def test_the_limit_on_result_rows_is_as_documented(store):
     count = number_told(r"result has at most ([\d,]+) rows")
     for first in range(0, count, 500):
         store.execute(insert(first, 500))
@@ -84,7 +84,7 @@ def test_a_result_has_as_many_rows_as_the_page_says(store):
         store.execute("SELECT a FROM t")
 
 
-def test_as_many_rows_are_locked_one_by_one_as_the_page_says(store):
+def test_the_limits_on_row_locks_are_as_documented(store):
     def locks(*counts):
         lists = [", ".join(map(str, range(count))) for count in counts]
         bound = plan("DELETE FROM t WHERE a IN ({}) AND b IN ({})".format(*lists), store).bind(0, [], store.shards)

@@ -1,5 +1,7 @@
-"""Every name that PostgreSQL 15 or sqlglot can call, with arguments of many types and in every form of a call, beside
-PostgreSQL: what is answered has its value, type and column name, and what is said to be unknown is unknown to it too.
+"""Calls every function that PostgreSQL 15 or sqlglot knows, with many argument types and in every call syntax.
+
+An answer must have PostgreSQL's value, type and column name. A function that the store reports as unknown must be
+unknown to PostgreSQL too.
 """
 
 from __future__ import annotations
@@ -17,14 +19,14 @@ from tests.sql.test_against_postgres import ours, theirs
 
 __all__ = ["ours", "theirs"]
 
-KNOWN = sorted({*FUNCTIONS, *SPECIAL} - {"now", "current_timestamp"})  # whose answers differ from time to time
+KNOWN = sorted({*FUNCTIONS, *SPECIAL} - {"now", "current_timestamp"})  # these two depend on the time
 OF_SQLGLOT = sorted(
     {name.lower() for name in (*Dialect.Parser.FUNCTIONS, *Dialect.Parser.FUNCTION_PARSERS) if name.isidentifier()}
 )
 VALUES = ["NULL", "'2'", "2", "2::bigint", "1.5", "2.5::float8", "'é'::text", "true", "'\\x62'::bytea",
           "'0197a3b4-0000-7fff-8000-00000000002a'::uuid", "'2024-02-29T12:00:00Z'::timestamptz"]  # fmt: skip
 USUAL = ["2", "", "s, 'a%'", "7, 4, 2"]
-SAMPLES = 200  # of calls with three arguments, and with four
+SAMPLES = 200  # the number of calls with three arguments, and again with four
 
 FORMS = [
     "{}(DISTINCT {})", "{}(ALL {})", "{}(DISTINCT)", "{}(*)", "{}(t.*)", "{}(DISTINCT *)", "{}(VARIADIC {})",
@@ -54,7 +56,7 @@ WORDS = [
 
 
 def disagreements(theirs, ours, statements, only_answered=False):
-    """PostgreSQL is asked only what the store does not refuse as missing."""
+    """Returns the differences as text. Statements that the store does not support are not sent to PostgreSQL."""
     found = []
     for sql in statements:
         got = ask_store(ours, sql)
@@ -75,7 +77,7 @@ def test_the_names_that_postgresql_can_call_are_known(theirs):
     assert {name for (name,) in found.rows} == CALLABLE
 
 
-def test_no_name_is_taken_for_another_function_or_an_operator(theirs, ours):
+def test_no_name_is_mistaken_for_another_function_or_an_operator(theirs, ours):
     names = sorted({*CALLABLE, *OF_SQLGLOT, "lenght"} - {*KNOWN, "now"})
     lists = [USUAL if name in OF_SQLGLOT else USUAL[:1] for name in names]
     told = disagreements(theirs, ours, chain.from_iterable(map(calls, names, lists)))
@@ -98,7 +100,7 @@ def test_every_form_of_a_call_is_read_as_postgresql_reads_it(theirs, ours, name)
     assert not told, told
 
 
-def test_no_word_is_an_operator_a_type_or_an_alias_that_postgresql_does_not_have(theirs, ours):
+def test_no_word_is_accepted_as_an_operator_type_or_alias_unless_postgresql_accepts_it(theirs, ours):
     keywords = {word for (word,) in theirs.ask("SELECT word FROM pg_get_keywords()").rows}
     words = sorted({*keywords, *map(str.lower, Dialect.Tokenizer.KEYWORDS), *OF_SQLGLOT} - {"current_timestamp"})
     asked = [form.format(word) for form, word in product(WORDS, words)]

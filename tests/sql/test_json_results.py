@@ -1,4 +1,4 @@
-"""Large results that were asked in JSON come as text, and say the same as small ones."""
+"""A large result of a JSON request is returned as JSON text, with the same content as the plain result."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TYPES = [
 
 
 def merged(count: int, from_json: bool) -> Any:
-    """What a helper process answers for so many rows, as the client decodes it."""
+    """Returns a helper process's answer for `count` rows, as the client decodes it."""
     columns = tuple(Column(f"c{place}", type) for place, type in enumerate(TYPES))
     fragments = {1: Fragment(0, "", [], [], [], False)}
     bound = Bound("select", fragments, Merge(), columns, -1, from_json=from_json)
@@ -49,6 +49,6 @@ def test_a_large_result_is_written_as_the_api_shows_it() -> None:
     assert shown[1]["row_count"] == 1_000
 
 
-def test_a_small_one_comes_as_it_is() -> None:
-    """It may be kept for a repeat of its request, by a client that doesn't speak JSON."""
+def test_a_small_result_is_not_converted() -> None:
+    """It may be stored for a repeat of the request, which may come from a client that does not use JSON."""
     assert merged(10, from_json=True) == merged(10, from_json=False)

@@ -1,4 +1,4 @@
-"""Tables that programs with the cluster secret keep for themselves: users of the web server may read them, no more."""
+"""Some tables are reserved for programs with the cluster secret. Users of the web server may only read them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def asked_by(user: int, store: Store, *texts: str) -> Prepared:
         "CREATE TABLE txstore_new (id INT PRIMARY KEY)",
     ],
 )
-def test_only_a_program_may_change_them(store: Store, sql: str) -> None:
+def test_only_a_program_may_change_reserved_tables(store: Store, sql: str) -> None:
     assert asked_by(PROGRAM, store, sql).error is None
     error = asked_by(ALICE, store, sql).error
     assert error is not None
@@ -48,11 +48,11 @@ def test_only_a_program_may_change_them(store: Store, sql: str) -> None:
     assert StoreError.of(error).args
 
 
-def test_everybody_may_read_them_and_change_others(store: Store) -> None:
+def test_a_user_may_read_reserved_tables_and_change_other_tables(store: Store) -> None:
     assert asked_by(ALICE, store, "SELECT v FROM txstore_kept", "UPDATE mine SET v = 1").error is None
 
 
-def test_one_statement_of_several_is_enough(store: Store) -> None:
+def test_one_forbidden_statement_refuses_the_request(store: Store) -> None:
     assert asked_by(ALICE, store, "UPDATE mine SET v = 1", "DELETE FROM txstore_kept").error is not None
 
 

@@ -1,4 +1,4 @@
-"""Keys as bytes."""
+"""Tests the byte encoding of keys."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TYPES = (BIGINT, TEXT, BOOLEAN, DOUBLE, BYTEA, UUID, TIMESTAMPTZ, TEXT)
 
 
 def bytewise(row: tuple[object, ...]) -> tuple[object, ...]:
-    """As Python compares it: NaN behind all other numbers, which no infinity reaches as a pair."""
+    """Returns a sort key that orders texts by their bytes and NaN after all other numbers, including infinity."""
     pairs = zip(TYPES, row, strict=True)
     return tuple(
         (value == "NaN", 0.0 if value == "NaN" else value) if name == DOUBLE
@@ -35,15 +35,15 @@ def test_keys_compare_as_their_rows_do_and_differ_when_they_differ(one, other):
 
 
 @given(ROWS)
-def test_a_key_is_read_back_with_all_its_columns_and_with_the_first_ones(row):
-    """As equal values: -0.0 comes back as 0.0."""
+def test_a_key_and_each_of_its_prefixes_can_be_decoded(row):
+    """The decoded values are equal but not always identical: -0.0 comes back as 0.0."""
     path = keys.path_encoder(TYPES)(row)
     assert [keys.decode(TYPES, node) for node in path] == [list(row[: width + 1]) for width in range(len(TYPES))]
     assert path[-1] == keys.encode(TYPES, row)
     assert keys.decode(TYPES, b"") == []
 
 
-# Small domains, so that keys begin alike, and texts and bytes that continue each other.
+# The domains are small, so that keys share prefixes and some values are prefixes of others.
 FEW = st.tuples(
     st.sampled_from(["", "a", "ab", "a\1"]),
     st.sampled_from([b"", b"\0", b"\0\0", b"\0\xff", b"a"]),
@@ -52,7 +52,7 @@ FEW = st.tuples(
 
 
 @given(FEW, FEW, st.integers(1, 3), st.integers(1, 3))
-def test_one_node_lies_above_another_exactly_if_its_bytes_are_the_beginning(one, other, width, other_width):
+def test_a_lock_node_is_an_ancestor_exactly_if_its_bytes_are_a_prefix(one, other, width, other_width):
     types = (TEXT, BYTEA, INT)
     above, below = keys.encode(types[:width], one[:width]), keys.encode(types[:other_width], other[:other_width])
     assert below.startswith(above) == (other[:other_width][:width] == one[:width])
@@ -63,11 +63,11 @@ def test_int_and_bigint_encode_alike():
     assert keys.encode([INT], [-7]) == keys.encode([BIGINT], [-7])
 
 
-def test_a_text_is_smaller_than_its_own_continuation():
+def test_a_text_sorts_before_its_extensions():
     assert keys.encode([TEXT, INT], ["a", 9]) < keys.encode([TEXT, INT], ["a\1", 0])
 
 
-def test_bytes_are_smaller_than_their_own_continuation():
+def test_bytes_sort_before_their_extensions():
     values = [b"", b"\0", b"\0\0", b"\0\1", b"\0\xff", b"\1", b"a", b"a\0", b"a\0b", b"ab"]
     encoded = [keys.encode([BYTEA, INT], [value, 9 - place]) for place, value in enumerate(values)]
     assert encoded == sorted(encoded)
@@ -81,7 +81,7 @@ def test_every_slot_has_one_shard_and_every_shard_has_slots():
 
 
 def test_slots_never_change():
-    """Rows would be lost on their old shards."""
+    """If a slot changed, existing rows would be stranded on their old shards."""
     assert keys.shard_slot([INT], [1]) == 273
     assert keys.shard_slot([TEXT, BIGINT], ["a", 2]) == 563
     assert keys.shard_slot([DOUBLE], [1.5]) == 525

@@ -1,5 +1,7 @@
-"""Statements that are nearly right, beside PostgreSQL: what it rejects is not answered. And no text meets a fault of
-ours, for every node that it is sent to would meet it."""
+"""The store rejects every mutated statement that PostgreSQL rejects.
+
+No text may trigger an internal error either, because it would do so on every node that receives it.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +19,9 @@ from tests.sql.test_against_postgres import TRAPS, ours, theirs
 __all__ = ["ours", "theirs"]
 
 COMPARED, PLANNED = 4_000, 20_000
-# Answers that differ from time to time, or by what is a comment, and may in which rows there are.
+# Answers with these words may differ legitimately: by the time, by what counts as a comment, or by the rows chosen.
 NOT_COMPARED = ("now", "current_timestamp", "--", "limit", "offset")
-# What is skipped for a table that is not there is not read either.
+# A statement that is skipped because its table is missing is not analysed further.
 BASES = [trap for trap in TRAPS if " nothing" not in trap]
 
 
@@ -32,13 +34,13 @@ def nearly_right(seed, count):
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_what_postgresql_rejects_is_not_answered(theirs, ours, seed):
+def test_the_store_rejects_what_postgresql_rejects(theirs, ours, seed):
     found = []
     for sql in nearly_right(seed, COMPARED):
         mine = ask_store(ours, sql)
         assert mine.error != "XX000", sql
         if mine.error:
-            continue  # two faults may be told in any order, and what is refused is refused
+            continue  # any error will do, because a statement with two faults may report either
         wanted = theirs.ask(sql)
         is_compared = wanted.error or not any(word in sql.lower() for word in NOT_COMPARED)
         told = difference(sql.replace("ORDER BY", ""), wanted, mine) if is_compared else ""
@@ -47,7 +49,7 @@ def test_what_postgresql_rejects_is_not_answered(theirs, ours, seed):
 
 
 @pytest.mark.parametrize("seed", [1, random.SystemRandom().randrange(1_000_000)], ids=["fixed", "fresh"])
-def test_whatever_a_client_sends_is_planned_or_refused(ours, seed):
+def test_every_statement_is_planned_or_refused(ours, seed):
     for sql in nearly_right(seed, PLANNED):
         try:
             plan(sql, ours)

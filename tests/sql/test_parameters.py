@@ -1,4 +1,4 @@
-"""Parameters: styles, types that their context gives them, values that are taken and refused."""
+"""Tests parameter styles, type inference, and which values are accepted."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def sqlstate(store: Store, sql: str, params: Any = ()) -> str:
         ("SELECT owner FROM accounts WHERE id = $1::bigint", ["3"]),
     ],
 )
-def test_three_styles_of_parameters(bank, sql, params):
+def test_all_three_parameter_styles_work(bank, sql, params):
     assert bank.execute(sql, params).rows == [["owner 3"]]
 
 
-def test_a_parameter_may_stand_in_several_places(bank):
+def test_a_parameter_may_be_used_in_several_places(bank):
     sql = "UPDATE accounts SET balance = balance - :x WHERE id = 1 AND balance >= :x RETURNING balance"
     assert bank.execute(sql, {"x": 30}).rows == [[70]]
 
@@ -85,7 +85,7 @@ def test_context_gives_a_parameter_its_type(bank):
 
 
 @pytest.mark.parametrize(("sql", "params"), [("SELECT $1::bytea", ["cGV0"]), ("SELECT :y::bytea", {"y": "cGV0"})])
-def test_only_json_has_text_in_the_place_of_bytes(sql, params):
+def test_only_json_requests_may_pass_bytes_as_text(sql, params):
     def prepared(statement):
         return prepare([statement], PlanCache(), Store(), 1, 0)
 

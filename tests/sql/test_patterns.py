@@ -1,4 +1,4 @@
-"""LIKE beside a regular expression that says the same and may take its time."""
+"""Compares LIKE with an equivalent but slower regular expression."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from nodes.sql.patterns import MAX_PATTERN, like
 
 
 def as_expression(pattern: str, escape: str) -> str | None:
-    """None: it ends with its escape character."""
+    """Returns the regular expression, or None if the pattern ends with its escape character."""
     found = []
     characters = iter(pattern)
     for character in characters:
@@ -29,7 +29,7 @@ def as_expression(pattern: str, escape: str) -> str | None:
 
 @given(st.text("aab%\n", max_size=9), st.text("aab%%__\\", max_size=8), st.sampled_from(["\\", "", "a", "%", "_"]))
 @example("%a", "%__%_", "a")
-def test_a_text_is_like_a_pattern_when_the_regular_expression_matches(text, pattern, escape):
+def test_like_agrees_with_the_regular_expression(text, pattern, escape):
     expression = as_expression(pattern, escape)
     if expression is None:
         with pytest.raises(NotSupported):

@@ -1,4 +1,4 @@
-"""Where statements go and what they lock."""
+"""Tests which shards a statement goes to and what it locks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def bound(store, sql, params=(), shards=3):
 
 
 def locks(store, sql, params=()):
-    """For each shard its locks as (mode, key or "")."""
+    """Returns each shard's locks as (mode, key). The key b"" stands for the table."""
     parts = bound(store, sql, params).fragments
     return {shard: [(lock.mode, lock.key) for lock in part.locks] for shard, part in parts.items()}
 
@@ -50,14 +50,14 @@ def test_a_full_key_locks_the_key_on_its_shard(ledger):
     }
 
 
-def test_a_key_of_one_column_has_nothing_between_it_and_the_table():
+def test_a_single_column_key_has_no_prefix_locks():
     store = Store()
     store.execute("CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT)")
     assert locks(store, "SELECT * FROM accounts WHERE id = 5") == {shard(5): [("IS", b""), ("S", key(5))]}
     assert locks(store, "INSERT INTO accounts VALUES (5, 1)") == {shard(5): [("IX", b""), ("X", key(5))]}
 
 
-def test_what_is_read_for_update_is_locked_as_if_it_were_written_and_for_share_as_it_is_read(ledger):
+def test_for_update_takes_write_locks_and_for_share_takes_read_locks(ledger):
     where = "WHERE account = 5 AND number = 7"
     written = {shard(5): [("IX", b""), ("IX", key(7)), ("X", key(7, 5))]}
     assert locks(ledger, f"SELECT * FROM ledger {where} FOR UPDATE") == written
@@ -88,13 +88,13 @@ def test_lists_of_full_keys_lock_every_key(ledger):
 
 
 @pytest.mark.parametrize("rest", ["", "AND account > 3", "AND note IS NULL", "AND (account = 5 OR account = 6)"])
-def test_the_first_columns_of_a_key_lock_what_begins_with_them_on_every_shard_they_may_be_on(ledger, rest):
+def test_a_key_prefix_is_locked_on_every_shard_that_may_hold_it(ledger, rest):
     read, written = [("IS", b""), ("S", key(7))], [("IX", b""), ("SIX", key(7))]
     assert locks(ledger, f"SELECT * FROM ledger WHERE number = 7 {rest}") == dict.fromkeys((1, 2, 3), read)
     assert locks(ledger, f"DELETE FROM ledger WHERE number = 7 {rest}") == dict.fromkeys((1, 2, 3), written)
 
 
-def test_the_first_columns_with_the_shard_key_among_them_go_to_its_shard():
+def test_a_key_prefix_that_includes_the_shard_key_goes_to_one_shard():
     store = Store()
     store.execute("CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT, PRIMARY KEY (a, b, c)) SHARD BY (b)")
     assert locks(store, "SELECT * FROM lines WHERE a = 7 AND b = 5 AND c > 'x'") == {
@@ -104,7 +104,7 @@ def test_the_first_columns_with_the_shard_key_among_them_go_to_its_shard():
     assert locks(store, "SELECT * FROM lines WHERE a = 7 AND b = $1", [None]) == {1: [("IS", b"")]}
 
 
-def test_a_key_behind_a_column_that_is_not_named_locks_no_more_than_the_columns_before_it():
+def test_the_locked_prefix_ends_at_the_first_unconstrained_column():
     store = Store()
     store.execute("CREATE TABLE lines (a BIGINT, b INT, c INT, PRIMARY KEY (a, b, c)) SHARD BY (c)")
     assert locks(store, "SELECT * FROM lines WHERE a = 7 AND c = 5") == {shard(5): [("IS", b""), ("S", key(7))]}
@@ -121,7 +121,7 @@ def test_anything_else_locks_the_table_on_every_shard(ledger, where):
     assert locks(ledger, f"UPDATE ledger SET note = '' {where}") == {n: [("SIX", b"")] for n in (1, 2, 3)}
 
 
-def test_an_update_of_key_columns_locks_what_is_above_the_old_place_and_the_new():
+def test_an_update_of_key_columns_locks_the_common_prefix_of_the_old_and_new_key():
     store = Store()
     store.execute("CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT, PRIMARY KEY (a, b, c))")
     where = "WHERE a = 7 AND b = 5 AND c = 'x'"
@@ -133,7 +133,7 @@ def test_an_update_of_key_columns_locks_what_is_above_the_old_place_and_the_new(
     assert [mode for mode, _ in found] == ["IX", "IX", "IX", "X"]
 
 
-def test_a_statement_that_names_too_many_keys_locks_what_is_above_them(ledger):
+def test_too_many_keys_escalate_to_a_coarser_lock(ledger):
     many, few = ", ".join(map(str, range(MAX_KEYS + 1))), ", ".join(map(str, range(MAX_KEYS)))
     assert locks(ledger, f"SELECT * FROM ledger WHERE number = 7 AND account IN ({many})") == {
         n: [("IS", b""), ("S", key(7))] for n in (1, 2, 3)
@@ -145,7 +145,7 @@ def test_a_statement_that_names_too_many_keys_locks_what_is_above_them(ledger):
     assert locks(ledger, f"SELECT * FROM ledger WHERE account IN ({many})") == {n: [("S", b"")] for n in (1, 2, 3)}
 
 
-def test_a_short_text_that_combines_many_keys_locks_what_is_above_them(ledger):
+def test_too_many_key_combinations_escalate_to_a_coarser_lock(ledger):
     few, many = ", ".join(map(str, range(10))), ", ".join(map(str, range(MAX_COMBINED // 10 + 1)))
     found = locks(ledger, f"DELETE FROM ledger WHERE account IN ({few}) AND number IN ({few})")
     assert sum(mode == "X" for modes in found.values() for mode, _ in modes) == 100
@@ -158,7 +158,7 @@ def test_a_null_key_finds_nothing_and_locks_no_key(ledger):
     assert ledger.execute("DELETE FROM ledger WHERE account = $1 AND number = 1", [None]).row_count == 0
 
 
-def test_an_insert_goes_with_each_row_to_its_shard_and_returns_rows_in_order(ledger):
+def test_an_insert_routes_each_row_to_its_shard_and_returns_rows_in_order(ledger):
     sql = "INSERT INTO ledger VALUES " + ", ".join(f"({n}, {n + 1}, 'n{n}')" for n in range(8)) + " RETURNING account"
     assert ledger.execute(sql).rows == [[n] for n in range(8)]
     parts = bound(ledger, sql.replace("ledger VALUES", "ledger (account, number, note) VALUES")).fragments

@@ -1,4 +1,4 @@
-"""Statements as a client meets them: definitions, writes, queries over all shards, refusals."""
+"""Tests statements from a client's point of view: DDL, writes, queries across shards, and refusals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def refusal(store, sql, params=()) -> tuple[str, str]:
     return caught.value.info.sqlstate, caught.value.info.message
 
 
-def test_money_moves(bank):
+def test_a_transfer_moves_money(bank):
     taken = bank.execute("UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1", [10, 1])
     given = bank.execute("UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance", [10, 2])
     assert (taken.row_count, taken.columns, taken.rows) == (1, [], [])
@@ -24,7 +24,7 @@ def test_money_moves(bank):
     assert bank.execute("SELECT sum(balance) FROM accounts").rows == [["900"]]
 
 
-def test_constraints_are_told_as_postgresql_tells_them(bank):
+def test_constraint_violations_have_the_sqlstates_of_postgresql(bank):
     assert refusal(bank, "UPDATE accounts SET balance = -1 WHERE id = 1")[0] == "23514"
     assert refusal(bank, "INSERT INTO accounts (id) VALUES (1)")[0] == "23505"
     assert refusal(bank, "INSERT INTO accounts VALUES (50, NULL)")[0] == "23502"
@@ -48,12 +48,12 @@ def test_constraints_are_told_as_postgresql_tells_them(bank):
         ("SELECT sum(9223372036854775807 - id + id) FROM accounts", [["83010348331692982263"]]),
     ],
 )  # fmt: skip
-def test_queries_over_all_shards(bank, sql, rows, pushdown):
+def test_queries_merge_the_rows_of_all_shards(bank, sql, rows, pushdown):
     params = [2, 4] if "$2" in sql else []
     assert bank.execute(sql, params, pushdown=pushdown).rows == rows
 
 
-def test_the_names_of_a_table_definition():
+def test_create_table_records_columns_keys_and_check_names():
     store = Store()
     store.execute(
         "CREATE TABLE Items (A int4 CHECK (a > 0), \"B b\" text DEFAULT 'x', c int8 NOT NULL DEFAULT -5, d bool, "
@@ -171,23 +171,23 @@ def test_the_names_of_a_table_definition():
         ("SELECT 1 %-1", "42883"),
     ],
 )
-def test_what_is_wrong_or_not_supported_is_refused(bank, sql, expected):
+def test_invalid_and_unsupported_statements_are_refused(bank, sql, expected):
     assert refusal(bank, sql)[0] == expected
 
 
-def test_refusals_name_what_is_missing(bank):
+def test_a_refusal_names_the_unsupported_feature(bank):
     assert "JOIN" in refusal(bank, "SELECT * FROM accounts a JOIN accounts b ON true")[1]
     assert "ROLLUP" in refusal(bank, "SELECT id FROM accounts GROUP BY ROLLUP (id)")[1]
 
 
-def test_names_are_folded_and_cut_as_postgresql_does():
+def test_names_are_folded_and_truncated_as_in_postgresql():
     store = Store()
     store.execute(f'CREATE TABLE "Big" ({"x" * 70} INT PRIMARY KEY)')
     assert [column.name for column in store.execute('SELECT * FROM "Big"').columns] == ["x" * 63]
     assert refusal(store, "SELECT * FROM Big")[0] == "42P01"
 
 
-def test_a_deep_statement_is_refused_not_crashed_on(bank):
+def test_a_deeply_nested_statement_is_refused_without_a_crash(bank):
     with pytest.raises(BadRequest):
         bank.execute("SELECT " + "(" * 3000 + "1" + ")" * 3000)
     with pytest.raises((BadRequest, NotSupported)):

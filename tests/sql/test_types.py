@@ -1,4 +1,4 @@
-"""Values in and out, and the arithmetic that the types bring with them."""
+"""Tests the input, the output and the arithmetic of each type."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def values() -> Store:
         ("z", None, None),
     ],
 )
-def test_what_is_put_in_comes_out_in_its_own_form(values, column, value, out):
+def test_a_value_is_returned_in_the_canonical_form_of_its_type(values, column, value, out):
     result = values.execute(f"INSERT INTO v (id, {column}) VALUES (1, $1) RETURNING {column}", [value])
     assert result.rows == [[out]]
     assert type(result.rows[0][0]) is type(out)
@@ -100,7 +100,7 @@ def test_a_value_of_another_type_is_refused(values, column, value, sqlstate):
     assert caught.value.info.sqlstate == sqlstate
 
 
-def test_the_time_of_the_transaction_is_one_for_all_rows_and_shards(values):
+def test_now_is_the_same_for_all_rows_and_shards(values):
     values.execute("INSERT INTO v (id) VALUES (1), (2), (3), (4), (5), (6)")
     assert values.execute("SELECT DISTINCT z FROM v").rows == [[moments.to_datetime(NOW)]]
     assert values.execute("SELECT count(*) FROM v WHERE z = now()").rows == [[6]]
@@ -111,12 +111,12 @@ def test_the_time_of_the_transaction_is_one_for_all_rows_and_shards(values):
 
 
 @given(DOUBLES)
-def test_the_text_of_a_double_is_the_double_again(value):
+def test_a_double_survives_a_round_trip_through_text(value):
     assert doubles.text_to_double(doubles.double_to_text(value)) == value
 
 
 @given(st.lists(FINITE, max_size=20), st.integers(1, 4), st.randoms())
-def test_a_sum_is_exact_however_the_rows_lie(values, shards, rng):
+def test_a_sum_is_exact_however_the_rows_are_distributed(values, shards, rng):
     try:
         expected = float(sum(map(Fraction, values), Fraction()))
     except OverflowError:
@@ -142,7 +142,7 @@ def test_a_sum_is_exact_however_the_rows_lie(values, shards, rng):
         ([None, 0.5], 0.5),
     ],
 )
-def test_sums_of_the_unusual(values, total):
+def test_sums_handle_huge_values_infinity_nan_and_null(values, total):
     one = ExactSum()
     for value in values:
         one.add(value)
@@ -173,19 +173,19 @@ def test_numerics_compare_and_add_by_value(left, right):
 
 
 @given(st.datetimes(timezones=st.just(UTC)))
-def test_the_text_of_a_time_is_the_time_again(moment):
+def test_a_time_survives_a_round_trip_through_text(moment):
     micros = moments.from_datetime(moment)
     assert moments.to_datetime(micros) == moment
     assert moments.text_to_moment(moments.moment_to_text(micros)) == micros
 
 
-def test_every_type_has_words_and_takes_null():
+def test_every_type_has_a_display_name_and_accepts_null():
     for name, take in types.ENCODE.items():
         assert name in types.WORDS
         assert take(None) is None
 
 
-def test_groups_over_shards_are_those_of_one_database():
+def test_grouping_across_shards_gives_the_same_result_as_in_one_database():
     rng = random.Random(3)
     store = Store(shards=4)
     store.execute("CREATE TABLE g (id INT PRIMARY KEY, k float8, x float8, n BIGINT)")
@@ -198,8 +198,8 @@ def test_groups_over_shards_are_those_of_one_database():
     assert len(pushed) == 4
 
 
-def test_a_result_leaves_the_rows_of_the_shards_as_they_are(values):
-    """They may be kept in the shard's record, and made into a result again."""
+def test_merging_does_not_modify_the_rows_of_the_shards(values):
+    """The shard's record may keep the rows, and they may be merged again."""
     values.execute("INSERT INTO v (id, d) VALUES (1, 'NaN')")
     bound = plan("SELECT d, z FROM v WHERE id = 1", values).bind(0, [], values.shards)
     rows = {1: ShardRows([["NaN", NOW]], 1)}
@@ -208,7 +208,7 @@ def test_a_result_leaves_the_rows_of_the_shards_as_they_are(values):
     assert rows == {1: ShardRows([["NaN", NOW]], 1)}
 
 
-def test_a_result_over_the_bounds_is_refused_also_when_no_shard_is_over_them(monkeypatch):
+def test_a_merged_result_over_the_limit_is_refused_even_if_each_shard_is_within_it(monkeypatch):
     monkeypatch.setattr(sqlite_connection, "RESULT_ROWS", 5)
     store = Store(shards=3)
     store.execute("CREATE TABLE v (id INT PRIMARY KEY)")

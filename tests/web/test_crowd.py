@@ -1,4 +1,4 @@
-"""When connections or memory are short, the one ends that is missed least."""
+"""When connections or memory run short, the server closes the connection that is needed least."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from txstore.web.crowd import BYTES_A_SECOND, STRANGERS_A_SECOND, Crowd
 
 
 class Line:
-    """A connection that only notes what is done to it."""
+    """A fake connection that records what is done to it."""
 
     def __init__(self, crowd: Crowd, owner: str, is_known: bool = True, held: int = 0) -> None:
         self.owner, self.is_known, self.held = owner, is_known, held
@@ -19,7 +19,7 @@ class Line:
         return self.held
 
     def check(self, now: float) -> None:
-        """It is never late."""
+        """Never times out."""
 
     def pause(self) -> None:
         self.is_paused = True
@@ -33,11 +33,11 @@ class Line:
 
 @pytest.fixture
 def crowd() -> Crowd:
-    """Of 16 connections, 2 of them strangers', with 100 bytes."""
+    """Allows 16 connections, 2 of them unauthenticated, and 100 bytes."""
     return Crowd(16, 100)
 
 
-def test_the_one_with_the_most_connections_loses_the_one_that_is_idle_longest(crowd: Crowd) -> None:
+def test_the_owner_with_the_most_connections_loses_the_longest_idle_one(crowd: Crowd) -> None:
     modest = Line(crowd, "anna")
     greedy = [Line(crowd, "ben") for _ in range(15)]
     greedy[0].is_waiting = True
@@ -48,7 +48,7 @@ def test_the_one_with_the_most_connections_loses_the_one_that_is_idle_longest(cr
     assert len(crowd) == 16
 
 
-def test_an_address_that_begins_too_much_is_read_again_in_the_next_second(crowd: Crowd) -> None:
+def test_an_address_that_starts_too_many_requests_is_paused_until_the_next_second(crowd: Crowd) -> None:
     busy, quiet = Line(crowd, "192.0.2.1", is_known=False), Line(crowd, "192.0.2.2", is_known=False)
     known = Line(crowd, "anna")
     crowd.begins(quiet)
@@ -67,7 +67,7 @@ def test_strangers_only_push_each_other_out(crowd: Crowd) -> None:
     assert [line.is_ended for line in strangers] == [True] * 28 + [False] * 2
 
 
-def test_a_stranger_whose_token_was_right_is_none_any_more(crowd: Crowd) -> None:
+def test_a_valid_token_makes_a_stranger_known(crowd: Crowd) -> None:
     line = Line(crowd, "192.0.2.1", is_known=False)
     crowd.served(line, "anna", True)
     for _ in range(30):
@@ -82,7 +82,7 @@ def test_a_new_connection_ends_if_all_others_wait_for_answers(crowd: Crowd) -> N
     assert len(crowd) == 16
 
 
-def test_whoever_holds_the_most_memory_gives_it_back(crowd: Crowd) -> None:
+def test_the_owner_with_the_most_memory_loses_their_largest_connection(crowd: Crowd) -> None:
     modest = Line(crowd, "anna", held=45)
     greedy = [Line(crowd, "ben", held=held) for held in (20, 30, 25)]
     crowd.sweep()
@@ -90,7 +90,7 @@ def test_whoever_holds_the_most_memory_gives_it_back(crowd: Crowd) -> None:
     assert not modest.is_ended
 
 
-def test_an_owner_who_sends_too_much_is_read_on_in_the_next_second(crowd: Crowd) -> None:
+def test_an_owner_who_sends_too_much_is_paused_until_the_next_second(crowd: Crowd) -> None:
     busy, quiet = Line(crowd, "anna"), Line(crowd, "ben")
     crowd.received(busy, BYTES_A_SECOND)
     assert not busy.is_paused

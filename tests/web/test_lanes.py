@@ -1,4 +1,4 @@
-"""Threads are shared fairly among callers, and one who has too many requests is told when to come back."""
+"""Callers share the threads fairly. A caller with too many requests is told when to retry."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Scene:
         return Counter(caller for caller, _ in self.running)
 
 
-def test_one_who_is_alone_gets_a_quarter_of_the_threads() -> None:
+def test_a_single_caller_gets_a_quarter_of_the_threads() -> None:
     scene = Scene(threads=16)
     scene.ask("anna", 20)
     assert scene.threads() == {"anna": 4}
@@ -51,13 +51,13 @@ def test_many_greedy_callers_leave_threads_for_those_who_have_none() -> None:
     assert scene.threads()["anna"] == 1
 
 
-def test_nobody_gets_more_threads_than_a_caller_may_have() -> None:
+def test_no_caller_exceeds_the_thread_limit() -> None:
     scene = Scene(threads=100, most=3)
     scene.ask("anna", 20)
     assert scene.threads() == {"anna": 3}
 
 
-def test_a_thread_goes_to_whoever_has_the_fewest_and_callers_with_equally_many_take_turns() -> None:
+def test_a_thread_goes_to_the_caller_with_the_fewest_and_ties_take_turns() -> None:
     scene = Scene(threads=1)
     scene.ask("anna", 5)
     scene.ask("ben", 2)
@@ -79,7 +79,7 @@ def test_a_caller_whose_queue_is_full_is_refused_and_others_are_not() -> None:
     assert scene.threads() == {"anna": 1, "ben": 1}
 
 
-def test_a_request_that_nobody_wants_any_more_is_never_started() -> None:
+def test_an_abandoned_request_is_never_started() -> None:
     scene = Scene(threads=2)
     scene.ask("anna", 3)
     scene.end(("anna", 1))
@@ -106,7 +106,7 @@ def test_every_request_is_started_once_and_no_thread_is_lost(threads: int, steps
     assert scene.running
 
 
-def test_who_may_not_begin_yet_is_passed_over_and_goes_on_later() -> None:
+def test_a_slowed_caller_is_skipped_and_served_later() -> None:
     scene = Scene(threads=8)
     scene.slowed.add("anna")
     scene.ask("anna", 2)

@@ -12,12 +12,12 @@ from tests.tidy import ROOT
 from txstore.web.limits import Limits, limits_from
 
 
-def test_what_is_not_set_has_its_default() -> None:
+def test_an_unset_limit_has_its_default() -> None:
     assert limits_from({"TXSTORE_WEB_THREADS": "7", "TXSTORE_WEB_READ_S": ""}) == Limits(threads=7)
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "1.5", "many", "1000001", "²"])
-def test_what_is_no_whole_number_above_0_is_refused(text: str) -> None:
+def test_a_limit_must_be_a_positive_integer(text: str) -> None:
     with pytest.raises(ImproperlyConfigured, match="TXSTORE_WEB_QUEUE_S is a whole number"):
         limits_from({"TXSTORE_WEB_QUEUE_S": text})
 

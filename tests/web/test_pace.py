@@ -1,4 +1,4 @@
-"""Busy callers wait while the event loop is late, each for what he has used; the others never do."""
+"""While the event loop lags, busy callers wait in proportion to their CPU use. Other callers never wait."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ TICK_S = 0.02
 
 
 class Scene:
-    """A server that runs what it may, one request of each caller in a tick. `costs`: seconds of CPU time of each."""
+    """A server that runs at most one request per caller and tick. `costs` gives each caller's CPU seconds a request."""
 
     def __init__(self, **costs: float) -> None:
         self.now = 100.0
@@ -22,7 +22,7 @@ class Scene:
         self.refused = dict.fromkeys(costs, 0)
 
     def run(self, seconds: float) -> None:
-        """The event loop is late by what was computed in the tick."""
+        """Runs ticks. The event loop lags by the CPU time that each tick used."""
         for _ in range(round(seconds / TICK_S)):
             computed = 0.0
             for caller, cost in self.costs.items():
@@ -36,19 +36,19 @@ class Scene:
             self.pace.notice(computed)
 
 
-def test_one_who_is_alone_is_never_slowed() -> None:
+def test_a_single_caller_is_never_slowed() -> None:
     scene = Scene(anna=0.1)
     scene.run(20)
     assert scene.refused == {"anna": 0}
 
 
-def test_while_the_loop_is_in_time_nobody_is_slowed() -> None:
+def test_nobody_is_slowed_while_the_loop_keeps_up() -> None:
     scene = Scene(anna=0.004, ben=0.004)
     scene.run(20)
     assert sum(scene.refused.values()) == 0
 
 
-def test_the_busy_ones_share_what_leaves_the_loop_in_time() -> None:
+def test_busy_callers_share_the_available_time_equally() -> None:
     scene = Scene(anna=0.02, ben=0.02, carla=0.04, dora=0.0005)
     scene.run(60)
     assert scene.refused["dora"] == 0
@@ -57,7 +57,7 @@ def test_the_busy_ones_share_what_leaves_the_loop_in_time() -> None:
     assert max(busy) < 1.3 * min(busy)
 
 
-def test_who_has_used_much_waits_for_a_while() -> None:
+def test_a_caller_who_used_much_time_waits_for_a_while() -> None:
     scene = Scene(anna=0.0, ben=0.0)
     for caller in scene.costs:
         scene.pace.used(caller, 3.0)

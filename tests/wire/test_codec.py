@@ -1,4 +1,4 @@
-"""The codec: what it encodes it decodes, and everything else is a FrameError."""
+"""The codec decodes what it encoded, and raises FrameError for all other input."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class Tell(msgspec.Struct, array_like=True, tag=2):
 codec: Codec[list[Ask | Tell]] = Codec(list[Ask | Tell])
 
 
-def test_messages_come_back_as_they_went() -> None:
+def test_messages_survive_a_round_trip() -> None:
     messages = [Ask(1), Tell(b"two")]
     assert codec.decode(codec.encode(messages)) == messages
 
 
-def test_what_is_more_than_a_text_goes_as_one() -> None:
+def test_a_subclass_of_str_is_sent_as_a_string() -> None:
     class SafeString(str):
-        """As Django's."""
+        """Stands in for Django's class."""
 
     sent: Codec[list[str]] = Codec(list[str])
     assert sent.decode(sent.encode([SafeString("<b>")])) == ["<b>"]
@@ -52,7 +52,7 @@ def test_what_is_more_than_a_text_goes_as_one() -> None:
         b"\x91" * 100_000,
     ],
 )
-def test_anything_else_is_refused(data: bytes) -> None:
+def test_malformed_data_is_refused(data: bytes) -> None:
     with pytest.raises(FrameError):
         codec.decode(data)
 

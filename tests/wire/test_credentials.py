@@ -1,4 +1,4 @@
-"""The files of credentials: they are read again when they change, and a broken one changes nothing."""
+"""A credential file is reloaded when it changes. A broken file leaves the previous secret in force."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("in_place", [False, True], ids=["another file", "the same file"])
-def test_a_new_secret_counts_at_once(file: Path, in_place: bool) -> None:
+def test_a_new_secret_takes_effect_at_once(file: Path, in_place: bool) -> None:
     credential = Credential.given(CLIENT, file)
     assert credential.read() == FIRST.encode()
     fresh = file if in_place else file.with_name("new")
@@ -29,7 +29,7 @@ def test_a_new_secret_counts_at_once(file: Path, in_place: bool) -> None:
 
 
 @pytest.mark.parametrize("broken", ["", "short", f"{SECOND}\nshort", None])
-def test_what_was_read_stays_in_force_while_the_file_cannot_be_used(file: Path, broken: str | None) -> None:
+def test_the_last_good_secret_stays_in_force_while_the_file_is_unusable(file: Path, broken: str | None) -> None:
     secret = SecretFile(file)
     file.unlink()
     if broken is not None:

@@ -1,4 +1,4 @@
-"""Frames out of a stream: whole bodies in order, whatever the pieces; too long a frame is refused early."""
+"""The splitter yields whole bodies in order, however the stream is cut. It refuses an oversized frame early."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The handshake: who proves a credential gets in, in the role that it is for, and nobody else is told anything."""
+"""The handshake admits a peer in the role of the credential that it proves, and reveals nothing to anybody else."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def acceptor(secrets: Secrets = SECRETS, nonce: int = 2, **changes: Any) -> Hand
 
 
 def run(one: Handshake, other: Handshake) -> list[bytes]:
-    """Carry the bodies across until nothing is said any more; returns all that was said."""
+    """Passes messages between the two ends until neither sends any more, and returns all of them."""
     said, pending = [], [(other, body) for body in one.begin()]
     while pending:
         to, body = pending.pop(0)
@@ -58,7 +58,7 @@ def test_two_ends_with_one_credential_know_each_other_afterwards(role: str) -> N
 
 
 @pytest.mark.parametrize(("wanted", "has"), [pair for pair in product(ROLES, ROLES) if pair[0] != pair[1]])
-def test_a_credential_of_another_role_is_refused_behind_a_proof(wanted: str, has: str) -> None:
+def test_a_credential_of_another_role_is_refused_by_an_authenticated_acceptor(wanted: str, has: str) -> None:
     one, other = dialler(wanted, SECRETS[has]), acceptor()
     (answer,) = other.receive(one.begin()[0])
     (proof,) = one.receive(answer)
@@ -66,14 +66,14 @@ def test_a_credential_of_another_role_is_refused_behind_a_proof(wanted: str, has
     assert not other.is_done
     assert other.wrong_role == f"this is the credential of {has}s, not of {wanted}s"
     own_introduction = one.receive(introduction)
-    assert one.is_done  # it knows now who refuses it
+    assert one.is_done  # the dialler has authenticated the end that refuses it
     with pytest.raises(AuthenticationFailed):
         other.receive(own_introduction[0] if own_introduction else proof)
     assert not other.is_done
     assert msgspec.msgpack.decode(refusal) == [3, other.wrong_role, False]
 
 
-def test_the_acceptor_tells_a_stranger_nothing_but_a_nonce() -> None:
+def test_the_acceptor_sends_a_stranger_only_a_nonce() -> None:
     one, other = dialler(CLIENT, b"a guess"), acceptor()
     (answer,) = other.receive(one.begin()[0])
     assert answer == encode(Greeting(NODE, b"\2" * 32))
@@ -83,7 +83,7 @@ def test_the_acceptor_tells_a_stranger_nothing_but_a_nonce() -> None:
     assert not other.is_done
 
 
-def test_the_dialler_refuses_an_acceptor_without_the_credential_and_has_told_it_nothing() -> None:
+def test_the_dialler_refuses_an_acceptor_without_the_credential_and_reveals_nothing() -> None:
     one = dialler()
     (proof,) = one.receive(encode(Greeting(NODE, b"\2" * 32)))
     said = one.begin()[0] + proof
@@ -112,7 +112,7 @@ def test_one_secret_in_common_is_enough(role: str, ours: bytes, theirs: bytes, c
     assert one.secret == other.secret == common
 
 
-def test_an_ended_secret_is_refused() -> None:
+def test_a_retired_secret_is_refused() -> None:
     with pytest.raises(AuthenticationFailed):
         run(dialler(CLIENT, b"old"), acceptor({**SECRETS, CLIENT: b"new"}))
 
@@ -125,8 +125,8 @@ def test_a_replayed_proof_is_refused_because_the_nonce_is_new() -> None:
         again.receive(proof)
 
 
-def test_a_proof_for_one_role_is_worth_nothing_for_another() -> None:
-    """Whoever stands in between makes a node out of a client."""
+def test_a_proof_for_one_role_is_invalid_for_another() -> None:
+    """A man in the middle tries to pass a client off as a node."""
     one, other = dialler(CLIENT), acceptor(dict.fromkeys(ROLES, SECRETS[CLIENT]))
     (answer,) = other.receive(encode(Greeting(NODE, b"\1" * 32)))
     (proof,) = one.receive(answer)
@@ -134,7 +134,7 @@ def test_a_proof_for_one_role_is_worth_nothing_for_another() -> None:
         other.receive(proof)
 
 
-def test_a_node_cannot_be_given_another_number_on_the_way() -> None:
+def test_the_identity_of_a_node_cannot_be_changed_in_transit() -> None:
     one, other = dialler(), acceptor()
     (answer,) = other.receive(one.begin()[0])
     (introduction,) = other.receive(one.receive(answer)[0])
@@ -143,7 +143,7 @@ def test_a_node_cannot_be_given_another_number_on_the_way() -> None:
         other.receive(own.replace(b"i1", b"i3"))
 
 
-def test_an_acceptors_own_greeting_sent_back_is_refused() -> None:
+def test_a_reflected_greeting_is_refused() -> None:
     other = acceptor()
     (own,) = other.receive(dialler().begin()[0])
     mirror = acceptor()
@@ -151,7 +151,7 @@ def test_an_acceptors_own_greeting_sent_back_is_refused() -> None:
         mirror.receive(own)
 
 
-def test_what_an_end_said_itself_proves_nothing_to_it() -> None:
+def test_a_reflected_proof_or_introduction_is_refused() -> None:
     one, other = dialler(), acceptor()
     (answer,) = other.receive(one.begin()[0])
     (own_proof,) = one.receive(answer)
@@ -165,7 +165,7 @@ def test_what_an_end_said_itself_proves_nothing_to_it() -> None:
 
 
 def test_two_handshakes_with_one_node_cannot_be_played_against_each_other() -> None:
-    """A stranger lets n1 dial it, and answers n1's questions with what n1 says to it as acceptor."""
+    """An attacker lets n1 dial it, and replies with the answers that n1 gives as the acceptor of a second handshake."""
     dialling, accepting = dialler(), Handshake(SECRETS, hello(1, 7), is_dialler=False)
     (answer,) = accepting.receive(encode(Greeting(NODE, b"\5" * 32)))
     (proof,) = dialling.receive(answer)
@@ -173,7 +173,7 @@ def test_two_handshakes_with_one_node_cannot_be_played_against_each_other() -> N
         accepting.receive(proof)
 
 
-def test_another_format_is_told_to_who_has_proved_a_credential() -> None:
+def test_a_format_mismatch_is_reported_after_authentication() -> None:
     with pytest.raises(AuthenticationFailed, match=f"speaks format 9, this one {FORMAT}"):
         run(dialler(CLIENT), acceptor(format=9))
     with pytest.raises(AuthenticationFailed, match=f"speaks format 9, this one {FORMAT}"):
@@ -186,7 +186,7 @@ def test_another_cluster_is_refused() -> None:
 
 
 @pytest.mark.parametrize("side", [dialler, acceptor])
-def test_a_founder_without_a_cluster_id_is_let_in(side: Any) -> None:
+def test_a_founder_without_a_cluster_id_is_admitted(side: Any) -> None:
     one = dialler(cluster=b"") if side is dialler else dialler()
     other = acceptor(cluster=b"") if side is acceptor else acceptor()
     run(one, other)
@@ -202,7 +202,7 @@ def test_a_founder_without_a_cluster_id_is_let_in(side: Any) -> None:
         encode(Proof([bytes(32)])),
         encode(Greeting(NODE, b"short")),
         encode(Greeting("king", b"\1" * 32)),
-        encode([1, 4, "client", 0, b"", b"", b"\1" * 32]),  # as an older version began
+        encode([1, 4, "client", 0, b"", b"", b"\1" * 32]),  # the greeting of an older version
     ],
 )
 def test_a_handshake_that_does_not_begin_with_a_good_greeting_is_refused(body: bytes) -> None:
@@ -216,7 +216,7 @@ def test_a_client_cannot_be_dialled() -> None:
         dialler().receive(encode(Greeting(CLIENT, b"\2" * 32)))
 
 
-def test_after_the_greeting_only_a_proof_is_listened_to() -> None:
+def test_only_a_proof_is_accepted_after_the_greeting() -> None:
     other = acceptor()
     other.receive(dialler().begin()[0])
     with pytest.raises(FrameError, match="comes a proof"):
@@ -224,7 +224,7 @@ def test_after_the_greeting_only_a_proof_is_listened_to() -> None:
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_the_reason_of_a_refusal_is_told(steps: int) -> None:
+def test_the_reason_for_a_refusal_is_reported(steps: int) -> None:
     one = dialler()
     for body in [encode(Greeting(NODE, b"\2" * 32))][:steps]:
         one.receive(body)
@@ -234,7 +234,7 @@ def test_the_reason_of_a_refusal_is_told(steps: int) -> None:
 
 
 @pytest.mark.parametrize("secrets", [b"", b"\n \n", {}])
-def test_an_empty_secret_is_no_secret(secrets: Any) -> None:
+def test_an_empty_secret_is_refused(secrets: Any) -> None:
     with pytest.raises(ValueError):
         Handshake(secrets, hello(1, 1), is_dialler=True)
 

@@ -1,1 +1,1 @@
-"""Planted protocol bugs: each patch takes away one rule, and the simulator must find it within SEEDS seeds."""
+"""Planted protocol bugs. Each patch removes one rule, and the simulator must notice within SEEDS seeds."""

@@ -1,4 +1,4 @@
-"""`python -m tests.sim.planted [name …]`: hunts the planted bugs; prints which invariant caught each, and the seed."""
+"""`python -m tests.sim.planted [name …]` prints the seed and the invariant that catch each planted bug."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The hunt for one planted bug: a copy of the tree with the patch in it, seed after seed until one fails.
+"""Searches for one planted bug by running seeds on a patched copy of the tree until one fails.
 
-A patch that no longer applies is an error: the rule that it takes away has moved, and the patch must follow.
+A patch that no longer applies is an error. The rule that it removes has moved, so the patch must be updated.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FOLDERS = (
     "nodes", "monitoring",
     "tests/sim", "tests/core", "tests/storage", "tests/contract", "tests/scripts", "tests/runtime",
 )  # fmt: skip
-# Faults that need a rarer meeting of events than whole runs give: each is found by the one test that plays it.
+# These bugs need coincidences that are too rare in random runs. A dedicated test finds each of them.
 _SCRIPT = "tests/core/raft/test_scripts.py::test_a_script_produces_its_recorded_output"
 _MEMBERS = "tests/contract/test_members.py"
 PLAYED = {
@@ -29,7 +29,7 @@ PLAYED = {
         "::test_a_statement_holds_these_locks_and_others_wait_for_them_or_not[delete key]"
     ),
     "catalog-locked-while-rows-are-waited-for": (
-        "tests/sim/test_catalog_lock.py::test_a_change_of_a_table_that_waits_for_its_rows_holds_no_lock_of_the_catalog"
+        "tests/sim/test_catalog_lock.py::test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock"
     ),
     "store-installed-over-a-longer-log": f"{_SCRIPT}[r25_store_over_a_longer_log]",
     "members-change-before-an-own-entry": (
@@ -45,14 +45,14 @@ PLAYED = {
         f"{_MEMBERS}::test_a_candidate_that_finds_newer_members_needs_a_majority_of_them[paxos]"
     ),
     "node-gone-while-others-are-not-heard-of": (
-        "tests/runtime/test_placement.py::test_a_node_is_not_taken_for_free_while_a_group_has_told_nothing_or_knew_less"
+        "tests/runtime/test_placement.py::test_a_node_is_not_free_until_every_group_has_reported_with_the_current_roster"
     ),
     "error-of-a-row-that-is-not-named": (
         "tests/core/txn/test_locks_cover.py::test_a_row_that_is_not_locked_gives_no_error[two lists]"
     ),
     "members-not-in-the-store": "tests/core/txn/test_decisions.py::test_members_are_in_the_store_when_it_is_flushed",
     "store-sent-only-by-who-serves": (
-        "tests/runtime/test_transfer.py::test_a_leader_that_does_not_serve_yet_helps_whom_its_first_entry_may_wait_for"
+        "tests/runtime/test_transfer.py::test_a_leader_sends_its_store_to_a_laggard_before_it_serves"
     ),
     "store-half-sent-is-not-begun-anew": (
         "tests/core/test_transfer.py::test_a_transfer_unknown_to_the_laggard_starts_over"
@@ -62,7 +62,7 @@ PLAYED = {
     ),
     "cut-change-of-members-still-counts": f"{_MEMBERS}::test_an_overwritten_change_has_no_effect[raft]",
     "fate-told-by-the-gateway-before-the-home": (
-        "tests/runtime/test_fates.py::test_what_the_home_knows_is_told_without_the_gateway[committed]"
+        "tests/runtime/test_fates.py::test_a_fate_that_the_home_knows_needs_no_gateway[committed]"
     ),
     "closed-without-a-round": (
         "tests/core/txn/test_closed.py::test_a_closed_timestamp_is_reported_unchanged_after_a_new_round"
@@ -71,11 +71,10 @@ PLAYED = {
         "tests/core/txn/test_closed.py::test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_newer_one"
     ),
     "age-of-what-is-closed-counted-from-its-answer": (
-        "tests/runtime/test_follower_reads.py::test_how_old_it_is_is_counted_from_before_the_draw"
+        "tests/runtime/test_follower_reads.py::test_staleness_counts_from_before_the_timestamp_was_requested"
     ),
     "unknown-end-told-as-an-abort": (
-        "tests/runtime/test_execution.py"
-        "::test_only_an_end_that_nothing_can_change_and_no_home_knows_is_kept[the commit was asked for]"
+        "tests/runtime/test_one_shot.py::test_only_a_final_outcome_that_no_home_knows_is_kept[the commit was asked for]"
     ),
     "commit-forgotten-before-it-is-done": (
         "tests/core/txn/test_coordinator.py::test_a_decision_is_kept_until_all_participants_have_it_however_old"
@@ -87,12 +86,14 @@ PLAYED = {
         "tests/core/txn/test_session.py::test_the_next_step_names_the_step_that_each_shard_must_keep"
     ),
     "outdated-id-decided": (
-        "tests/sim/test_outdated.py::test_an_interactive_transaction_that_is_older_did_not_happen_and_keeps_its_age"
+        "tests/sim/test_outdated.py::test_an_outdated_interactive_transaction_fails_and_keeps_its_age"
     ),
     "end-that-waits-is-never-proposed": (
         "tests/core/txn/test_ends.py::test_a_delayed_end_is_proposed_at_the_next_tick"
     ),
-    "id-dated-by-an-old-value": ("tests/sim/test_outdated.py::test_after_a_long_rest_an_id_is_dated_by_a_fresh_value"),
+    "id-dated-by-an-old-value": (
+        "tests/sim/test_outdated.py::test_an_id_gets_a_fresh_timestamp_after_a_long_idle_time"
+    ),
     "store-that-has-fallen-back-leads": (
         "tests/sim/test_stopped.py::test_a_follower_whose_store_has_fallen_back_does_not_lead[7]"
     ),
@@ -109,17 +110,17 @@ PLAYED = {
         "tests/storage/test_journal.py::test_a_missing_segment_is_corrupt_until_it_is_back[3]"
     ),
     "minority-counts-as-right": (
-        "tests/runtime/test_comparison.py::test_who_differs_from_a_majority_is_told_and_nobody_else[digests4-told4-False]"
+        "tests/runtime/test_comparison.py::test_only_a_replica_that_differs_from_a_majority_is_notified[digests4-told4-False]"
     ),
     "replica-without-its-store-stands": (
         "tests/contract/test_lost_store.py::test_a_replica_without_a_store_votes_but_never_leads[raft]"
     ),
     "store-from-before-the-own-log-taken": (
         "tests/runtime/test_transfer.py"
-        "::test_who_has_lost_its_store_asks_the_leader_and_takes_no_older_one_than_its_log_needs"
+        "::test_a_replica_that_lost_its_store_asks_the_leader_and_refuses_one_that_is_too_old"
     ),
     "segments-wait-for-all-that-is-applied": (
-        "tests/runtime/test_compaction.py::test_under_load_a_log_lets_go_of_what_the_oldest_segment_needs"
+        "tests/runtime/test_compaction.py::test_under_load_a_log_compacts_to_free_the_oldest_segment"
     ),
     "removed-leader-just-stops": ("tests/core/paxos/test_paxos.py::test_a_removed_leader_asks_a_voter_to_take_over"),
     "read-waits-for-a-round-that-runs": (
@@ -138,7 +139,7 @@ PLAYED = {
     ),
 }
 
-# What a check was made for must be found by that check; it may be that another one sees it in an earlier seed.
+# The check that was written for a bug must find it, even if another check fails on an earlier seed.
 FOUND_BY = {
     "follower-read-older-than-wanted": ("6 bounded staleness",),
     "images-lock-full-keys-only": ("11 locks",),
@@ -158,7 +159,8 @@ FOUND_BY = {
     "wound-is-not-told-to-the-gateway": ("13 wait graph",),
 }
 
-# Runs in the copy; prints [seed, violation] of the first seed that fails, by one of the checks that are named, or any.
+# This runs in the copy. It prints [seed, invariant, violation] for the first seed that fails one of the named checks,
+# or any check if none is named.
 SEARCH = """
 import json, sys
 from tests.sim.simulation import simulate
@@ -172,7 +174,7 @@ for seed in range(int(sys.argv[1])):
 
 @dataclass(frozen=True)
 class Find:
-    """`seed` -1: not found."""
+    """The result of a hunt. `seed` is -1 if the bug was not found."""
 
     bug: str
     seed: int
@@ -181,7 +183,7 @@ class Find:
 
 
 def copy_with(patch: Path, directory: Path) -> Path:
-    """A copy of nodes/, of the checker, and of the tests that hunts run, with the patch in it."""
+    """Copies FOLDERS into `directory` and applies the patch there."""
     ignored = shutil.ignore_patterns("__pycache__")
     for folder in FOLDERS:
         shutil.copytree(ROOT / folder, directory / folder, ignore=ignored)
@@ -191,7 +193,7 @@ def copy_with(patch: Path, directory: Path) -> Path:
 
 
 def apply(patch: Path, directory: Path, *options: str) -> None:
-    """AssertionError if it does not fit exactly."""
+    """Applies the patch, or raises AssertionError if it does not fit exactly."""
     command = ["patch", "--strip=1", "--fuzz=0", "--forward", "--batch", f"--directory={directory}", f"--input={patch}"]
     done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
     if done.returncode:
@@ -199,8 +201,10 @@ def apply(patch: Path, directory: Path, *options: str) -> None:
 
 
 def hunt(patch: Path, seeds: int = SEEDS) -> Find:
-    """The first seed of 0..seeds-1 that fails, by the check that must find it if one is named; of what is played,
-    whether the test fails (seed 0)."""
+    """Returns the first failing seed below `seeds`. If FOUND_BY names checks, only those count.
+
+    A bug in PLAYED runs its test instead, and is reported with seed 0 if that test fails.
+    """
     with tempfile.TemporaryDirectory() as name:
         code = copy_with(patch, Path(name))
         if patch.stem in PLAYED:
@@ -216,7 +220,7 @@ def hunt(patch: Path, seeds: int = SEEDS) -> Find:
 
 
 def _play(patch: Path, code: Path) -> Find:
-    """Run the test on the copy: found if what it asserts, and nothing else, is not so."""
+    """Runs the bug's test on the copy. Only a failed assertion counts as finding the bug."""
     test = PLAYED[patch.stem]
     command = [sys.executable, "-B", "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "no:django", test]
     done = subprocess.run(command, cwd=code, capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""Planted bugs are found: a few here, all of them by `python -m tests.sim.planted`. Each patch must still apply."""
+"""Every patch still applies, and some planted bugs are found. `python -m tests.sim.planted` hunts all of them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.planted.hunt import PATCHES, PLAYED, ROOT, apply, hunt
 
-# Found at once; the others take up to some dozen seeds.
+# These are found quickly. The others need up to a few dozen seeds.
 QUICK = (
     *PLAYED,
     "fence-does-not-end-what-is-open",

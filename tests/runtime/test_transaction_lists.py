@@ -1,4 +1,4 @@
-"""Pages of transactions that several nodes remember: one order, no gaps, no repeats, and who was not heard."""
+"""Transaction pages merged from several nodes have one order, no gaps and no repeats, and name the silent nodes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def answer(*found: Transaction, since_us: int = 1) -> NodeTransactionsAre:
 
 
 def walked(answers: dict[int, list[Transaction]], which: str, limit: int) -> list[list[str]]:
-    """Page after page, each node answering as it would, with what follows the cursor and one more than the limit."""
+    """Returns the ids on all pages. Like a real node, each node answers with `limit` + 1 rows after the cursor."""
     found, after = [], ""
     while True:
         told = {
@@ -61,14 +61,14 @@ def test_pages_hold_everything_once_and_in_one_order(which: str, limit: int) -> 
     assert len(walk[-1]) <= limit
 
 
-def test_the_newest_and_the_slowest_come_first_and_of_those_in_doubt_the_oldest() -> None:
+def test_lists_start_with_the_newest_the_slowest_or_the_longest_in_doubt() -> None:
     early_slow, late_fast = transaction(1, begun_us=10, took_us=900, time=1), transaction(2, begun_us=20, time=2)
     for which, first in ((NEWEST, late_fast), (SLOW, early_slow), (IN_DOUBT, early_slow)):
         page = transactions.merged({1: answer(late_fast, early_slow)}, [1], which, 1, "")
         assert page.transactions == [first]
 
 
-def test_one_in_doubt_on_several_shards_is_one_row() -> None:
+def test_a_transaction_in_doubt_on_several_shards_is_one_row() -> None:
     def waiting(shard: str, age_ms: int) -> Transaction:
         one = transaction(1, begun_us=1_000_000 - age_ms)
         one.state, one.in_doubt = UNDECIDED, {shard: age_ms}
@@ -79,7 +79,7 @@ def test_one_in_doubt_on_several_shards_is_one_row() -> None:
     assert (one.in_doubt, one.begun_us) == ({"s1": 30, "s4": 50}, 1_000_000 - 50)
 
 
-def test_a_page_tells_who_was_silent_and_how_far_back_the_others_reach() -> None:
+def test_a_page_names_the_silent_nodes_and_how_far_back_the_others_remember() -> None:
     page = transactions.merged({1: answer(since_us=40), 3: answer(since_us=70)}, [1, 2, 3], NEWEST, 10, "")
     assert (page.silent, page.since_us, page.next) == ([2], {1: 40, 3: 70}, "")
 
@@ -88,17 +88,17 @@ def test_a_page_tells_who_was_silent_and_how_far_back_the_others_reach() -> None
     ("which", "limit", "after"),
     [("fastest", 10, ""), (NEWEST, 0, ""), (NEWEST, 201, ""), (NEWEST, 10, "x"), (NEWEST, 10, "1.t1"), (SLOW, 1, ".")],
 )
-def test_a_question_that_has_no_answer_is_refused(which: str, limit: int, after: str) -> None:
+def test_an_invalid_filter_limit_or_cursor_is_refused(which: str, limit: int, after: str) -> None:
     with pytest.raises(BadRequest):
         transactions.check(which, limit, after)
 
 
-def test_a_cursor_of_a_page_is_taken() -> None:
+def test_a_valid_cursor_is_accepted() -> None:
     transactions.check(NEWEST, 200, f"17.{transaction(1).id}")
     transactions.check(IN_DOUBT, 1, f"-17.{transaction(1).id}")
 
 
-def test_steps_of_all_nodes_stand_in_the_order_of_their_times() -> None:
+def test_steps_of_all_nodes_are_sorted_by_time() -> None:
     one = transaction(1)
     told: dict[int, Any] = {
         2: NodeTraceIs(0, None, [Step(30, 2, "s1", "prepared"), Step(10, 2, "s1", "arrived")], 5),
@@ -110,7 +110,7 @@ def test_steps_of_all_nodes_stand_in_the_order_of_their_times() -> None:
     assert (trace.transaction, trace.fate, trace.silent, trace.since_us) == (one, fate, [3], {1: 7, 2: 5})
 
 
-def test_a_step_that_two_nodes_tell_is_told_once() -> None:
+def test_a_step_that_two_nodes_report_appears_once() -> None:
     step = Step(10, 2, "s1", "arrived", {"gateway": 1})
     again = Step(10, 2, "s1", "arrived", {"gateway": 1})
     sent = [Step(8, 1, "", "sent", {"to_node": 2, "group": group}) for group in ("s1", "s2")]
@@ -118,13 +118,13 @@ def test_a_step_that_two_nodes_tell_is_told_once() -> None:
     assert transactions.merged_steps(told) == [*sent, step]
 
 
-def test_a_note_that_its_program_repeated_at_another_node_is_told_once() -> None:
+def test_a_note_that_was_sent_to_two_nodes_appears_once() -> None:
     noted = Step(10, 0, "billing", "prepared")
     told: dict[int, Any] = {node: NodeTraceIs(0, None, [noted], 5) for node in (1, 2)}
     assert transactions.merged_steps(told) == [noted]
 
 
-def test_an_id_that_no_node_knows_has_a_fate_and_no_steps() -> None:
+def test_an_id_that_no_node_knows_has_an_empty_trace() -> None:
     one = transaction(1)
     trace = transactions.merged_trace(one.id, None, {1: NodeTraceIs(0, None, [], 7)}, [1])
     assert (trace.transaction, trace.steps, trace.since_us, trace.silent) == (None, [], {1: 7}, [])

@@ -1,4 +1,4 @@
-"""Who knocks at a node's port without the secret takes nothing away from those who have it."""
+"""Connections without the secret cannot use up the resources that authenticated peers need."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 from nodes.client.connection import Unreachable
 from nodes.network.connection import Limits
 from nodes.network.listener import FOR_FILES, FOR_NODES
-from tests.runtime.scene import Scene, ask, enter, is_whole, must_be_closed, running, stranger
+from tests.runtime.scene import Scene, ask, enter, must_be_closed, must_still_serve, running, stranger
 
 FEW = Limits(retry_first_s=0.01, retry_most_s=0.1, strangers=3, clients=2)
 
 
 @contextmanager
 def descriptors(more: int) -> Iterator[None]:
-    """This process may open so many more than it has open now."""
+    """Limits this process to `more` additional file descriptors."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     with open("/dev/null") as lowest_free:
         resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free.fileno() + more, before[1]))
@@ -29,13 +29,13 @@ def descriptors(more: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_of_too_many_silent_connections_the_oldest_is_closed_and_the_secret_still_opens(play: Scene) -> None:
+def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(play: Scene) -> None:
     async def scene() -> None:
         async with running(1, limits=FEW) as (n1,):
             silent = [await stranger(n1) for _ in range(10)]
             for reader, _ in silent[:7]:
                 await must_be_closed(reader)
-            await is_whole(n1)
+            await must_still_serve(n1)
             assert sum("turned away" in line for line in n1.lines) == 1
             for _, writer in silent:
                 writer.close()
@@ -43,7 +43,7 @@ def test_of_too_many_silent_connections_the_oldest_is_closed_and_the_secret_stil
     play(scene)
 
 
-def test_a_client_over_the_limit_is_told_so_and_is_let_in_when_another_one_has_gone(play: Scene) -> None:
+def test_a_client_over_the_limit_is_refused_until_another_disconnects(play: Scene) -> None:
     async def scene() -> None:
         async with running(1, limits=FEW) as (n1,):
             writers = [await enter(n1) for _ in range(2)]
@@ -51,7 +51,7 @@ def test_a_client_over_the_limit_is_told_so_and_is_let_in_when_another_one_has_g
                 await ask(n1, "echo x")
             writers[0].close()
             await n1.until(lambda: len(n1.gone) == 1)
-            await is_whole(n1)
+            await must_still_serve(n1)
             writers[1].close()
 
     play(scene)
@@ -69,7 +69,7 @@ def test_silent_connections_never_take_the_descriptors_that_files_need(play: Sce
                     assert lowest_free.fileno() < limit
             for _, writer in silent:
                 writer.close()
-            await is_whole(n1)
+            await must_still_serve(n1)
 
     play(scene)
 
@@ -81,7 +81,7 @@ def test_the_last_descriptors_are_for_nodes_and_not_for_clients(play: Scene) -> 
                 with pytest.raises(Unreachable, match="keeps its last file descriptors"):
                     await ask(n1, "echo x")
                 peer = await enter(n1, 2)
-            await is_whole(n1)
+            await must_still_serve(n1)
             peer.close()
             await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""What a gateway keeps of how an attempt of its own ended, and what it tells when none can begin."""
+"""Tests which outcomes of its attempts a gateway remembers, and what it reports when no attempt can begin."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ def new_gateway() -> Gateway:
 @pytest.mark.parametrize(
     ("end", "kept"),
     [
-        (Unknown("no answer by the deadline"), []),  # its commit was asked for, and may come yet
+        (Unknown("no answer by the deadline"), []),  # its commit was requested and may still happen
         (Committed(7, {}, 7), []),  # its home has the decision
         (Committed(0, {}, 7), [COMMITTED]),
         (Aborted(Refused(TXN, "s1", ENDED)), [ABORTED]),
     ],
     ids=["the commit was asked for", "committed", "changed nothing", "aborted"],
 )
-def test_only_an_end_that_nothing_can_change_and_no_home_knows_is_kept(end: Any, kept: list[str]) -> None:
+def test_only_a_final_outcome_that_no_home_knows_is_kept(end: Any, kept: list[str]) -> None:
     gateway = new_gateway()
     OneShot(gateway, Request([]), 0, b"", None)._note(gateway.surroundings.trace.begin(TXN, 1, [], [], None), end)
     found = [(txn, state) for txn, (state, _) in gateway.attempts.ends.items()]
     assert found == [(TXN, state) for state in kept]
 
 
-def test_a_fault_that_a_request_meets_before_it_is_planned_is_told() -> None:
-    """Here a value that its digest cannot be made of; clients.py lets none through."""
+def test_an_exception_before_planning_is_reported_as_internal() -> None:
+    """The request's digest cannot be computed for this value. In production, clients.py refuses it earlier."""
     request = Request([Statement("SELECT $1", [{1: 2}])], key="0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1")
     told: list[Any] = []
     new_gateway().submit(request, 0, False, b"", lambda text: None, told.append)
