@@ -1,4 +1,4 @@
-# Every command of the project; README.md says what each is for.
+# `make help` lists the commands; README.md and docs/development.md explain them.
 PYTHON := .venv/bin/python
 SEEDS ?= 200
 N ?= 3
@@ -6,12 +6,12 @@ MINUTES ?= 30
 ROUNDS ?= 50
 ARGS ?=
 
-# Tests that start no process of ours and look at no clock: they run beside the others, and behind them.
+# These tests start no servers and do not depend on timing, so they run in parallel with the others, at low priority.
 CORES := tests/contract tests/core tests/sim tests/sql tests/storage tests/wire
 
-# What the tests start or look through: PostgreSQL servers as peers and for Django, Redis as broker, bubblewrap to run the
-# composition's services in sandboxes, curl as a user has it, strace to see what reached the disk, patch to plant faults,
-# a browser for the admin, clocks that are off; a compiler for the nodes; Prometheus and Alertmanager.
+# The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
+# services), curl, strace (to see what reached the disk), patch (planted bugs), a browser, libfaketime (wrong clocks), a
+# compiler for the nodes, Prometheus and Alertmanager.
 TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromium fonts-dejavu-core libfaketime \
 	gcc python3-dev prometheus prometheus-alertmanager
 
@@ -19,34 +19,34 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 	drill reset fresh image venv packages
 
 help:
-	@echo "make up       start the cluster, the web server, a Celery worker and beat; Ctrl-C ends them"
-	@echo "make compiled has the nodes run as machine code from their next start on; needs gcc and python3-dev"
-	@echo "make demo     a bank on the running cluster, a node killed, and a proof (ARGS=\"--seconds 60\")"
-	@echo "make test     every test that CI runs; installs what it needs"
-	@echo "make check    linters, types, house rules"
-	@echo "make sim      the deterministic simulator, both rings (SEEDS=200)"
-	@echo "make kill     money moves while nodes are killed (N=3 rounds)"
-	@echo "make atomic-kill  distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
-	@echo "make django-tests Django's own tests of transactions, with distributed_atomic in the place of atomic"
-	@echo "make decay    money moves while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
-	@echo "make histories the self-check's workloads while faults of every kind strike, judged (ROUNDS=10)"
-	@echo "make harm     32 attackers at work for a minute, and what others notice (ONLY=log_ins,wounds EACH=1)"
-	@echo "make failover how long a lost leader is missed, and elections that nobody needed (ROUNDS=50 MINUTES=10)"
-	@echo "make drill    six faults under load, and what reports each first (ARGS=\"--steady 60\"); needs root"
-	@echo "make soak     full load for long: memory and disk stay flat (MINUTES=30)"
-	@echo "make bench    the benchmarks, peers included"
-	@echo "make reset    delete the home and its data, after asking"
-	@echo "make fresh    make up and make test in a new Debian root (needs root and debootstrap)"
-	@echo "make image    what docker/ says, done without an engine (needs root and debootstrap)"
+	@echo "make up            start the cluster, the web server, a Celery worker and beat; Ctrl-C stops them"
+	@echo "make compiled      compile the nodes for their next start; needs gcc and python3-dev"
+	@echo "make demo          run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
+	@echo "make test          run every test that CI runs, and install what they need"
+	@echo "make check         check style, types and house rules"
+	@echo "make sim           run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
+	@echo "make kill          move money while nodes are killed (N=3 rounds)"
+	@echo "make atomic-kill   run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
+	@echo "make django-tests  run Django's own transaction tests with distributed_atomic in place of atomic"
+	@echo "make decay         move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
+	@echo "make histories     run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
+	@echo "make harm          run 32 attackers for a minute, and measure what others notice (ONLY=log_ins,wounds EACH=1)"
+	@echo "make failover      measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
+	@echo "make drill         cause six faults under load, and show what reports each first (ARGS=\"--steady 60\"); needs root"
+	@echo "make soak          check that memory and disk use stay flat under full load (MINUTES=30)"
+	@echo "make bench         run the benchmarks, side by side with PostgreSQL"
+	@echo "make reset         delete the home and its data, after asking"
+	@echo "make fresh         run make up and make test in a new Debian root; needs root and debootstrap"
+	@echo "make image         build and run the files in docker/ without Docker; needs root and debootstrap"
 
-# Kept apart from `venv`, so that `manage.py` is a child of make itself and gets its signals.
+# This is separate from `venv`, so that `manage.py` is a direct child of make and gets its signals.
 up: venv
 	@$(PYTHON) manage.py up --with-parent
 
 compiled: venv
 	@nice $(PYTHON) -m nodes.compile
 
-# Against the cluster that `make up` started on the same home.
+# The demo uses the cluster that `make up` started on the same home.
 demo: venv
 	@$(PYTHON) manage.py demo $(ARGS)
 
@@ -89,11 +89,11 @@ histories: ROUNDS = 10
 histories: venv
 	$(PYTHON) -m tests.e2e.histories --rounds $(ROUNDS)
 
-# ONLY names attacks, with commas between; EACH=1 tries one after the other.
+# ONLY is a comma-separated list of attacks. EACH=1 runs them one at a time.
 harm: compiled
 	$(PYTHON) -m tests.e2e.harm $(if $(ONLY),--only $(ONLY)) $(if $(EACH),--each) $(ARGS)
 
-# Without a word from the caller, ten minutes of full load follow the rounds.
+# By default, ten minutes of full load follow the rounds.
 failover: MINUTES = 10
 failover: venv
 	$(PYTHON) -m tests.e2e.failover --rounds $(ROUNDS) --minutes $(MINUTES)
@@ -110,18 +110,16 @@ bench: packages compiled
 reset: venv
 	@$(PYTHON) manage.py reset
 
-# As root, with debootstrap: make up and make test in a Debian root of their own.
 fresh:
 	sh tests/e2e/fresh_root.sh
 
-# The same for docker/: the image's root, built by what the Dockerfile says, and the composition run in it.
 image: packages venv
 	sh tests/e2e/image_root.sh
 
 venv:
 	@sh txstore/bootstrap.sh venv
 
-# The Python is looked for first: nothing is installed on a machine that lacks it.
+# Python is checked first, so that nothing is installed on a machine that lacks it.
 packages:
 	@sh txstore/bootstrap.sh python
 	@sh txstore/bootstrap.sh packages $(TEST_PACKAGES)

@@ -1,1 +1,1 @@
-"""Workloads and peers side by side: `python -m benchmarks` (or `make bench`); see `__main__.py`."""
+"""Measures txstore side by side with its peers. Run `make bench`, and see docs/benchmarks.md."""

@@ -1,10 +1,10 @@
-"""`python -m benchmarks`: cross-shard transfers, ours beside psycopg two-phase commit over two PostgreSQL servers.
+"""Compares cross-shard transfers with psycopg's two-phase commit over two PostgreSQL servers.
 
-Through the native client and over REST; and what an idle cluster costs, and how soon it is there.
+It uses both the Python client and REST, and also measures idle cost and startup time.
 
-In each round every subject starts on a fresh directory, is loaded, measured at each number of clients and stopped. Then
-those that are judged run side by side with their peer (`pairs.py`), each at the number of clients where it was best.
-Prints a table and each bar of `report.py`, met or MISSED, writes one JSON, and exits with 1 when a bar is missed.
+In each round, every subject starts in a new directory, is loaded, and is measured with each number of clients. Subjects
+with a bar then run side by side with their peer (`pairs.py`), each with its best number of clients. The command prints
+a table and the bars of `report.py`, writes a JSON file, and exits with 1 if a bar is missed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OUR_CLIENTS, PEER_CLIENTS, ONE_WIDTH = (1, 16, 64, 128), (8, 16, 32, 64), (16,)
 
 
 class Subject(Protocol):
-    """What is measured: a store or its peer."""
+    """A subject is a system under test: txstore or a peer."""
 
     name: str
     is_durable: bool
@@ -62,18 +62,18 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
     "atomic-3": (lambda directory, _: atomic.Atomic(directory), (1, *ONE_WIDTH)),
     report.ATOMIC_PEER: (lambda directory, _: atomic.Peer(directory), (1, *ONE_WIDTH)),
 }
-# What is no rate: figures by name.
+# These measurements return named figures instead of a rate.
 FIGURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "nodes": starts.measure,
     "up": footprint.measure,
 }
 NAMES = [*SUBJECTS, *FIGURES]
-# What the nodes of a subject run, and what is told of it.
-CODE = {True: ", by compiled nodes", False: ", by interpreted nodes: `make compiled` has them run faster", None: ""}
+# The key says whether the subject's nodes are compiled. Peers have None.
+CODE = {True: ", by compiled nodes", False: ", by interpreted nodes: `make compiled` makes them faster", None: ""}
 
 
 class Run:
-    """All rounds. Its result: `points`, `pairs`, `figures`, and `running`, what was read from the running processes."""
+    """Runs all rounds and collects `points`, `pairs`, `figures`, and facts about the `running` processes."""
 
     def __init__(self, directory: Path, options: argparse.Namespace) -> None:
         self.directory, self.options = directory, options
@@ -101,13 +101,13 @@ class Run:
         print(f"round {number} {name}: {figures}", flush=True)
 
     def _measure(self, number: int, name: str) -> None:
-        """One subject in one round, at each number of clients."""
+        """Measures one subject with each number of clients."""
         with self._loaded(name, f"{name}-{number}") as subject:
             for count in self.options.clients or SUBJECTS[name][1]:
                 self._point(number, subject, count)
 
     def _compare(self, number: int, name: str, peer: str) -> None:
-        """Both side by side, each where it was best until now."""
+        """Measures both side by side, each with its best number of clients so far."""
         rates = report.medians(self.points)
         clients = report.best(rates[name])[0], report.best(rates[peer])[0]
         with self._loaded(name, f"{name}-beside-{number}") as ours, self._loaded(peer, f"{peer}-{number}") as theirs:
@@ -134,7 +134,7 @@ class Run:
 
     @contextmanager
     def _loaded(self, name: str, room: str) -> Iterator[Subject]:
-        """The subject with its accounts, from an empty directory to its end, when no money may be gone."""
+        """Starts and loads the subject in an empty directory. Checks at the end that no money is missing."""
         with self._room(room) as directory:
             subject = SUBJECTS[name][0](directory, self.options.multiplexed)
             try:
@@ -149,7 +149,7 @@ class Run:
                 yield subject
                 _syncs_since(before, subject)
                 if subject.is_durable and subject.total() != self.options.rows * BALANCE:
-                    raise RuntimeError(f"{name}: {subject.total()} is not the money that was loaded")
+                    raise RuntimeError(f"{name}: the total {subject.total()} differs from the money that was loaded")
             finally:
                 subject.stop()
 
@@ -170,7 +170,7 @@ class Run:
 
 
 def _syncs_since(before: int, subject: Subject) -> int:
-    """RuntimeError if there were none: then commits are not durable, and their rate says nothing."""
+    """Raises RuntimeError if there was no sync, because the rate of non-durable commits is meaningless."""
     syncs = subject.counters()["fsyncs"] - before
     if subject.is_durable and not syncs:
         raise RuntimeError(f"{subject.name} transferred without an fsync: its commits are not durable")
@@ -179,18 +179,18 @@ def _syncs_since(before: int, subject: Subject) -> int:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=5.0, help="of one point, after a second to warm up")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of one point, after a second of warm-up")
     parser.add_argument(
-        "--pairs", type=int, default=6, help="of windows beside a peer, in each round; 0: nothing is compared"
+        "--pairs", type=int, default=6, help="pairs of windows per round; 0 skips the comparison with peers"
     )
     parser.add_argument("--window", type=float, default=3.0, help="seconds of one window")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--rows", type=int, default=ROWS)
     parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES)
-    parser.add_argument("--clients", type=int, nargs="+", help="instead of 1 16 64 (peer: 8 16 32; over REST: 16)")
-    parser.add_argument("--idle-seconds", type=float, default=60.0, help="before memory is read")
-    parser.add_argument("--cpu-seconds", type=float, default=30.0, help="over which idle CPU is read")
-    parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on a real file system")
+    parser.add_argument("--clients", type=int, nargs="+", help="numbers of clients, instead of each subject's defaults")
+    parser.add_argument("--idle-seconds", type=float, default=60.0, help="idle time before memory is measured")
+    parser.add_argument("--cpu-seconds", type=float, default=30.0, help="duration of the idle CPU measurement")
+    parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="must be on a real file system")
     parser.add_argument("--json", type=Path, default=Path("var/bench.json"))
     parser.add_argument("--multiplexed", action="store_true", help="our clients share connections")
     parser.add_argument("--assert", dest="judge", action=argparse.BooleanOptionalAction, default=True)
@@ -200,7 +200,7 @@ def parse() -> argparse.Namespace:
 def main() -> int:
     options = parse()
     facts.refuse_memory(options.directory)
-    os.umask(0o022)  # whatever it was: the user that PostgreSQL runs as gets through our directories
+    os.umask(0o022)  # PostgreSQL's user must be able to enter our directories
     directory = Path(tempfile.mkdtemp(prefix="txstore-bench-", dir=options.directory))
     directory.chmod(0o755)
     run = Run(directory, options)

@@ -1,7 +1,7 @@
-"""`distributed_atomic` and its peer: the same two UPDATEs, one in each of two PostgreSQL servers.
+"""Compares `distributed_atomic` with plain two-phase commit. Both run one UPDATE on each of two PostgreSQL servers.
 
-The peer commits them by two-phase commit and remembers nothing: if it dies in between, its prepared transactions stay.
-Ours keeps the decision in a cluster with three replicas, and runs in a Django project, as its users have it.
+The peer records no decision, so a crash leaves its transactions prepared. Ours runs in a Django project, as it does for
+users, and stores the decision in a cluster with three replicas.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Peer(postgres.Servers):
 
 
 class Atomic(postgres.Servers):
-    """Both servers and the cluster: one subject of the benchmark."""
+    """This subject consists of both servers and the cluster."""
 
     name, replicas = "atomic-3", 3
 
@@ -43,7 +43,6 @@ class Atomic(postgres.Servers):
         return super().pids() + self.store.pids()
 
     def arguments(self) -> dict[str, Any]:
-        """A client process connects by these."""
         cluster = self.store.cluster
         databases = dict(zip(DATABASES, [server.dsn for server in self.servers], strict=True))
         return {
@@ -57,7 +56,7 @@ class Atomic(postgres.Servers):
 
 
 class Transfers:
-    """One client: one transfer after the other."""
+    """One client runs one transfer after another."""
 
     def __init__(self, rows: int, rng: Random) -> None:
         self.rows, self.rng = rows, rng
@@ -83,6 +82,6 @@ class Transfers:
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
-    """The clients of one process, which is a Django project from now on."""
+    """Configures Django in this process and returns its clients."""
     configure(**arguments["settings"])
     return [Transfers(rows, Random(f"{process}-{client}")) for client in range(clients)]

@@ -1,10 +1,10 @@
-"""What one call costs the process that makes it: the native client against a node that answers at once.
+"""Measures the CPU cost of one call in the Python client.
 
     python -m benchmarks.client [--threads 1,16,64] [--seconds 5]
 
-The node is a process of its own that answers each transfer from memory, so what is measured is the client alone:
-pool, frames, system calls, switches between threads. One line for each number of threads, and for as many tasks of the
-awaited form: microseconds of CPU time (user and system) of the client's process per call, and calls per second.
+A fake node in another process answers at once, so only the client is measured: its pool, frames, system calls and
+thread switches. For each number of threads or asyncio tasks, the command prints microseconds of CPU time (user and
+system) per call, and calls per second.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Node(asyncio.Protocol):
 
 
 def serve(pipe: Pipe) -> None:
-    """The main function of the node's process: tells its port, then serves until it is ended."""
+    """Runs the fake node, which sends its port through the pipe and serves until it is terminated."""
     import uvloop
 
     async def run() -> None:
@@ -73,7 +73,7 @@ def serve(pipe: Pipe) -> None:
 
 
 def blocking(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
-    """(calls, CPU seconds) of that many threads on one client."""
+    """Returns (calls, CPU seconds) for threads that share one client."""
     with Cluster.connect(addresses, secret=SECRET) as cluster:
         counts, over = [0] * threads, threading.Event()
 
@@ -96,7 +96,7 @@ def blocking(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
 
 
 def awaited(addresses: str, tasks: int, seconds: float) -> tuple[int, float]:
-    """The same of tasks on one loop."""
+    """Returns (calls, CPU seconds) for tasks on one event loop."""
     from nodes.client import aio
 
     async def run() -> tuple[int, float]:

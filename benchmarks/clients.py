@@ -1,10 +1,10 @@
-"""The client side of a measurement: two processes, their clients split between them.
+"""Runs the clients of a measurement, split between two processes.
 
-Each subject's module has `connect(arguments, clients, rows, process)`, which gives the client objects of one process,
-each with `transfer()` (or `work(tally)`, which does all of them) and `close()`.
+Each subject's module has `connect(arguments, clients, rows, process)`, which returns the clients of one process. A
+client has `close()`, and either `transfer()` or its own loop `work(tally)`.
 
-Clients transfer without a pause between `go` and `pause`. What ends within a window of time counts for it; they run
-before (to warm up) and after it, so that the load is whole for all of that time.
+Clients transfer continuously between `go` and `pause`. A transfer counts for the window in which it ends. Clients also
+run before and after the window, so that the load is constant throughout.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ PATIENCE_S = 60.0
 
 
 class Point(NamedTuple):
-    """One measured point. Latencies in milliseconds; `client_cpu`: cores that the client processes used;
-    `most_attempts`: of one transfer, where clients count them (else 0)."""
+    """`client_cpu` is the number of cores that the clients used. `most_attempts` is the maximum for one transfer, or 0
+    if the clients do not count attempts."""
 
     clients: int
     seconds: float
@@ -42,7 +42,7 @@ class Point(NamedTuple):
 
 
 class Tally:
-    """What one process's clients did: (end, duration) of each transfer, and (end, kind) of each failure."""
+    """Records (end, duration) for each transfer of one process, and (end, kind) for each failure."""
 
     def __init__(self) -> None:
         self.done: list[tuple[float, float]] = []
@@ -52,11 +52,11 @@ class Tally:
 
     @property
     def is_going(self) -> bool:
-        """May who has something under way begin more?"""
+        """Returns whether a busy client may begin more transfers."""
         return self._going.is_set() and not self._is_over
 
     def turn(self) -> bool:
-        """For a thread of clients that has nothing under way: True when it may begin, False when all is over."""
+        """Blocks an idle client thread during a pause. Returns False when the measurement is over."""
         if not self._going.is_set():
             self._resting.release()
             self._going.wait()
@@ -67,12 +67,12 @@ class Tally:
         self._going.set()
 
     def pause(self, threads: int) -> None:
-        """Returns when all of them have ended what they had begun."""
+        """Returns when all threads have finished their current transfers."""
         self._going.clear()
         self.wait(threads)
 
     def wait(self, threads: int) -> None:
-        """Until all of them rest."""
+        """Waits until all threads are idle."""
         for _ in range(threads):
             if not self._resting.acquire(timeout=PATIENCE_S):
                 raise TimeoutError(f"a client did not end its transfer within {PATIENCE_S:.0f} s")
@@ -82,7 +82,7 @@ class Tally:
             begun = time.monotonic()
             try:
                 transfer()
-            except Exception as error:  # a failure is counted, whatever it is; the client goes on
+            except Exception as error:  # any failure is counted, and the client continues
                 self.failures.append((time.monotonic(), type(error).__name__))
                 continue
             ended = time.monotonic()
@@ -90,7 +90,7 @@ class Tally:
 
 
 class Clients:
-    """`count` clients of a subject, whose `arguments()` say how to reach it. They are connected, and rest."""
+    """Connects `count` clients with a subject's `arguments()`. They are idle until `go`."""
 
     def __init__(self, arguments: dict[str, Any], count: int, rows: int) -> None:
         context = multiprocessing.get_context("spawn")
@@ -116,22 +116,22 @@ class Clients:
             process.join()
 
     def go(self) -> float:
-        """All of them begin; the time."""
+        """Starts all clients and returns the time."""
         self._ask("go")
         return time.monotonic()
 
     def pause(self) -> float:
-        """The time; returns when nothing is under way any more."""
+        """Waits until all clients are idle, and returns the time at which the pause began."""
         now = time.monotonic()
         self._ask("pause")
         return now
 
     def cpu_s(self) -> float:
-        """Seconds of CPU that their processes used until now."""
+        """Returns the CPU seconds that the client processes have used so far."""
         return sum(self._ask("cpu"))
 
     def end(self) -> Tallies:
-        """What they did, all of them together; afterwards there are none."""
+        """Stops the clients and returns their combined results."""
         return Tallies(self._ask("end"))
 
     def _ask(self, question: str) -> list[Any]:
@@ -147,19 +147,19 @@ class Clients:
 
 
 class Tallies:
-    """What the clients of all processes did."""
+    """Combines the tallies of all processes."""
 
-    def __init__(self, told: list[tuple[list[tuple[float, float]], list[tuple[float, str]], int]]) -> None:
-        self._done = [each for done, _, _ in told for each in done]
-        self._failures = [each for _, failures, _ in told for each in failures]
-        self.most_attempts = max(attempts for _, _, attempts in told)
+    def __init__(self, results: list[tuple[list[tuple[float, float]], list[tuple[float, str]], int]]) -> None:
+        self._done = [each for done, _, _ in results for each in done]
+        self._failures = [each for _, failures, _ in results for each in failures]
+        self.most_attempts = max(attempts for _, _, attempts in results)
 
     def took(self, start: float, end: float) -> list[float]:
-        """Seconds of each transfer that ended in that window, in rising order."""
+        """Returns the sorted durations, in seconds, of the transfers that ended in this window."""
         return sorted(took for ended, took in self._done if start <= ended < end)
 
     def failures(self, start: float, end: float) -> dict[str, int]:
-        """By kind."""
+        """Counts the failures in this window by kind."""
         found: dict[str, int] = {}
         for at, kind in self._failures:
             if start <= at < end:
@@ -168,7 +168,7 @@ class Tallies:
 
 
 def measure(arguments: dict[str, Any], count: int, rows: int, seconds: float) -> Point:
-    """Run `count` clients against a subject for `seconds`, after a time to warm up."""
+    """Runs `count` clients against a subject for `seconds`, after a warm-up."""
     with Clients(arguments, count, rows) as clients:
         clients.go()
         time.sleep(WARM_UP_S)
@@ -180,12 +180,19 @@ def measure(arguments: dict[str, Any], count: int, rows: int, seconds: float) ->
     p50, p99 = (round(took[int(len(took) * share)] * 1000, 2) if took else 0.0 for share in (0.5, 0.99))
     failures = tallies.failures(start, end)
     return Point(
-        count, end - start, len(took), failures, p50, p99, round(cpu / (end - start), 2), tallies.most_attempts
+        clients=count,
+        seconds=end - start,
+        transfers=len(took),
+        failures=failures,
+        p50_ms=p50,
+        p99_ms=p99,
+        client_cpu=round(cpu / (end - start), 2),
+        most_attempts=tallies.most_attempts,
     )
 
 
 def _process(arguments: dict[str, Any], clients: int, rows: int, number: int, pipe: Connection) -> None:
-    """One client process: connect, then do what it is told until the end, and tell what was done."""
+    """Runs one client process, which connects, follows commands from the pipe, and sends back its results."""
     subject = import_module(f"benchmarks.{arguments['module']}")
     connected = subject.connect(arguments, clients, rows, f"{number}-{time.time_ns()}")
     tally = Tally()
@@ -194,10 +201,10 @@ def _process(arguments: dict[str, Any], clients: int, rows: int, number: int, pi
         thread.start()
     tally.wait(len(threads))
     pipe.send("connected")
-    while (told := pipe.recv()) != "end":
-        if told == "go":
+    while (command := pipe.recv()) != "end":
+        if command == "go":
             tally.go()
-        elif told == "pause":
+        elif command == "pause":
             tally.pause(len(threads))
         pipe.send(time.process_time())
     tally.go(is_over=True)

@@ -1,8 +1,7 @@
-"""Transfers between ten hot accounts, and beside them the same on one PostgreSQL server, SERIALIZABLE and with retries.
+"""Runs transfers between ten hot accounts. The peer is one PostgreSQL server with SERIALIZABLE and retries.
 
-Everybody is in everybody's way: what counts is that nobody starves, so the most attempts that one transfer took are
-told. The peer works on the two accounts in the order of their ids, as who knows deadlocks would do it, and begins anew
-at once when it lost.
+No client may starve, so the report includes the most attempts that one transfer needed. The peer updates the accounts
+in the order of their ids to avoid deadlocks, and retries at once after a conflict.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ HOT = 10
 
 
 def draw_hot(rng: Random) -> tuple[int, int]:
-    """(source, target)"""
+    """Returns (source, target)."""
     source, target = rng.sample(range(1, HOT + 1), 2)
     return source, target
 
 
 class Serializable:
-    """One server with all accounts: one subject of the benchmark."""
+    """This subject is one server with all accounts."""
 
     name, replicas, is_durable = report.HOT_PEER, 1, True
 
@@ -53,7 +52,6 @@ class Serializable:
         return self.server.pids()
 
     def arguments(self) -> dict[str, Any]:
-        """What a client process needs to connect."""
         return {"module": "contended", "dsn": self.server.dsn}
 
     def stop(self) -> None:
@@ -61,7 +59,7 @@ class Serializable:
 
 
 class Transfers:
-    """One client: one transfer after the other, each until it is committed."""
+    """One client runs one transfer after another, and retries each until it commits."""
 
     def __init__(self, dsn: str, rng: Random) -> None:
         self.connection = psycopg.connect(dsn)
@@ -92,5 +90,4 @@ class Transfers:
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
-    """The clients of one process."""
     return [Transfers(arguments["dsn"], Random(f"{process}-{client}")) for client in range(clients)]

@@ -1,8 +1,4 @@
-"""What a result was measured on: the machine, its file system, and what one fdatasync costs there.
-
-*Left out*: anything that changes the machine (governors, caches).
-A result names its surroundings, it does not set them.
-"""
+"""Describes the machine, its file system and the cost of one fdatasync. It changes no settings, such as governors."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ PACKAGES = ("apsw", "msgspec", "uvloop", "psycopg", "psycopg-binary", "sqlglot")
 
 
 def file_system(path: Path) -> tuple[str, str]:
-    """(type, device) of the file system that holds `path`: the mount with the longest matching prefix."""
+    """Returns (type, device) of the mount that holds `path`."""
     best = ("", "", "")
     target = str(path.resolve())
     for line in Path("/proc/self/mounts").read_text().splitlines():
@@ -34,7 +30,7 @@ def file_system(path: Path) -> tuple[str, str]:
 
 
 def refuse_memory(path: Path) -> str:
-    """The type of the file system of `path`; SystemExit when it lives in memory, where fsync costs nothing."""
+    """Returns the file system's type. Raises SystemExit if it is in memory, where fsync costs nothing."""
     kind, _ = file_system(path)
     if kind in MEMORY_FILE_SYSTEMS:
         raise SystemExit(f"{path} is on {kind}: a benchmark of durable writes needs a real file system (--directory)")
@@ -42,7 +38,7 @@ def refuse_memory(path: Path) -> str:
 
 
 def fdatasync_ms(directory: Path, rounds: int = 100) -> float:
-    """Median milliseconds of one appended 4 KiB block and its fdatasync."""
+    """Returns the median time to append a 4 KiB block and sync it."""
     times = []
     with tempfile.NamedTemporaryFile(dir=directory) as file:
         for _ in range(rounds):
@@ -54,7 +50,6 @@ def fdatasync_ms(directory: Path, rounds: int = 100) -> float:
 
 
 def machine(directory: Path) -> dict[str, Any]:
-    """Facts of this machine for the JSON."""
     kind, device = file_system(directory)
     return {
         "cpu": _cpu_model(),

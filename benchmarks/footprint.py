@@ -1,7 +1,7 @@
-"""What all of `up` costs when nothing happens, with the accounts loaded, and how soon `make up` is ready on that home.
+"""Measures the idle cost of `up` with the accounts loaded, and how soon `make up` is ready on that home.
 
-Memory is Pss, after the idle time; CPU is what the node processes use together, while worker and beat run every health
-check but the canary, which is a transaction.
+Memory is the Pss after the idle time. CPU is the sum over the nodes while all health checks run, except for the canary,
+which is a transaction.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from txstore.machine.up import is_free, missing
 
 BALANCE = 1_000
 PATIENCE_S = 60.0
-CANARY_S = 10.0  # until beat has seen that it is off, and the last one has ended
+CANARY_S = 10.0  # beat needs this long to see that the canary is off and to finish its last run
 
 
 class Up:
-    """One `up` on `directory`."""
+    """Runs `up` with `directory` as its home."""
 
     def __init__(self, directory: Path) -> None:
         self.home = Home(directory)
@@ -42,7 +42,7 @@ class Up:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, command: list[str]) -> float:
-        """Seconds until `/readyz` answers 200."""
+        """Returns the seconds until `/readyz` answers 200."""
         begun = time.monotonic()
         self._process = subprocess.Popen(
             command, cwd=ROOT, env=self.environment, stdout=subprocess.DEVNULL, start_new_session=True
@@ -54,18 +54,18 @@ class Up:
         return time.monotonic() - begun
 
     def processes(self) -> dict[str, list[int]]:
-        """The processes of each program: the supervisor, n1 …, web, worker, beat."""
+        """Returns the pids of each program: supervisor, n1 …, web, worker and beat."""
         supervisor = int(self.home.pid_file.read_text())
         found = {"supervisor": [supervisor]}
         for child in processes.children(supervisor):
             name = re.search(r"nodes/(n\d+)/config|txstore\.(web)|\b(worker|beat)\b", processes.command(child))
             if name is None:
-                raise RuntimeError(f"up runs what is not known here: {processes.command(child)}")
+                raise RuntimeError(f"up runs an unknown program: {processes.command(child)}")
             found[str(name[name.lastindex or 0])] = processes.family(child)
         return found
 
     def without_canary(self) -> None:
-        """Nobody moves the canary's rows any more; every other check goes on."""
+        """Disables the canary. All other checks keep running."""
         off = "from django_celery_beat.models import PeriodicTask as T; t = T.objects.get(name='Check: canary');"
         command = [sys.executable, "manage.py", "shell", "--no-imports", "-c", f"{off} t.enabled = False; t.save()"]
         subprocess.run(command, cwd=ROOT, env=self.environment, check=True)
@@ -78,7 +78,7 @@ class Up:
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """`nodes_mb`, `all_mb` and `mb` of each program (10^6 bytes of Pss), `cpu_percent` of the nodes, `ready_s`."""
+    """Returns `nodes_mb`, `all_mb`, each program's `mb` (10^6 bytes of Pss), the nodes' `cpu_percent` and `ready_s`."""
     up = Up(directory)
     try:
         up.start([sys.executable, "manage.py", "up"])
@@ -105,7 +105,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _free_row(count: int) -> int:
-    """The first of `count` ports in a row that were free just now."""
+    """Returns the first of `count` consecutive ports that are free right now."""
     while True:
         first = free_ports(1)[0]
         if all(is_free(port) for port in range(first, first + count)):

@@ -1,9 +1,9 @@
-"""Two subjects side by side: both are up, and the load goes from one to the other, one short window each, in turn.
+"""Measures two running subjects side by side, by alternating the load between them in short windows.
 
-A machine's speed changes by half within minutes. Whatever it does meets both windows of a pair alike, so a ratio needs
-a minute or two where rounds, one subject after the other, leave it open by a tenth. The side that rests is not idle (a
-node has heartbeats): what it takes of the processors is deducted from the other one's time. A window should be longer
-than what a side puts off: nodes write into their stores once a second.
+A machine's speed can change by half within minutes, which affects both windows of a pair alike. A ratio therefore
+settles in a minute or two, while separate rounds leave an error of a tenth. The resting side still uses CPU, for
+heartbeats for example, and that is deducted from the other's time. A window must be long enough to include deferred
+work: nodes write to their stores once a second.
 """
 
 from __future__ import annotations
@@ -22,14 +22,12 @@ class Subject(Protocol):
 
 
 class Side(NamedTuple):
-    """A subject and its number of clients."""
-
     subject: Subject
     clients: int
 
 
 class Window(NamedTuple):
-    """Times of the monotonic clock; `resting`: the share of all processors that the other side took meanwhile."""
+    """Times are monotonic. `resting` is the share of all cores that the other side used in this window."""
 
     start: float
     end: float
@@ -37,7 +35,7 @@ class Window(NamedTuple):
 
 
 class Count(NamedTuple):
-    """What was done in a window."""
+    """Holds the result of one window."""
 
     transfers: int
     seconds: float
@@ -50,7 +48,7 @@ class Count(NamedTuple):
 
 
 def measure(sides: tuple[Side, Side], rows: int, pairs: int, seconds: float) -> list[tuple[Count, Count]]:
-    """So many pairs of windows of that length; the side that begins changes from pair to pair."""
+    """Measures `pairs` pairs of windows of `seconds` each. The sides take turns going first."""
     first, second = sides
     with (
         Clients(first.subject.arguments(), first.clients, rows) as ours,
@@ -75,7 +73,7 @@ def measure(sides: tuple[Side, Side], rows: int, pairs: int, seconds: float) -> 
 
 
 def _window(clients: Clients, other: Subject, seconds: float) -> Window:
-    """Nothing is under way before and after."""
+    """Runs the load for one window. The clients are idle before and after it."""
     before = _cpu_s(other)
     start = clients.go()
     time.sleep(seconds)
@@ -84,5 +82,5 @@ def _window(clients: Clients, other: Subject, seconds: float) -> Window:
 
 
 def _cpu_s(subject: Subject) -> float:
-    """Seconds of CPU that its processes used until now."""
+    """Returns the CPU seconds that the subject's processes have used so far."""
     return sum(map(processes.family_cpu_s, subject.pids()))

@@ -1,7 +1,7 @@
-"""The peer: two unreplicated PostgreSQL servers, started here with durable settings, and two-phase commit by psycopg.
+"""Runs the peer: psycopg's two-phase commit over two unreplicated PostgreSQL servers with durable settings.
 
-Accounts with odd ids live on the first server, even ids on the second. A transfer works on the servers in a fixed
-order, as who knows the trap would do it: two servers cannot see a deadlock between them.
+Odd accounts are on the first server, and even ones on the second. A transfer visits the servers in a fixed order,
+because they cannot detect a deadlock between them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def free_port() -> int:
 
 
 def as_postgres(command: list[str]) -> list[str]:
-    """PostgreSQL refuses to run as root: then it runs as the user that its package made."""
+    """Switches from root to the user `postgres`, because PostgreSQL refuses to run as root."""
     if os.geteuid() != 0:
         return command
     user = pwd.getpwnam("postgres")
@@ -55,7 +55,7 @@ def as_postgres(command: list[str]) -> list[str]:
 
 
 class Server:
-    """One PostgreSQL server in `directory`, from `start` to `stop`."""
+    """Runs one PostgreSQL server in `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -104,7 +104,7 @@ class Server:
         return [self.process.pid] if self.process else []
 
     def settings(self) -> dict[str, str]:
-        """What the running server says of itself."""
+        """Reads the settings back from the running server."""
         with psycopg.connect(self.dsn) as connection:
             return {name: _one(connection, f"SHOW {name}") for name in READ_BACK}
 
@@ -120,7 +120,7 @@ class Server:
 
 
 class Servers:
-    """Both servers with their accounts: one subject of the benchmark."""
+    """This subject consists of both servers with their accounts."""
 
     name, replicas, is_durable = "postgres-2pc", 1, True
 
@@ -148,7 +148,6 @@ class Servers:
         return [pid for server in self.servers for pid in server.pids()]
 
     def arguments(self) -> dict[str, Any]:
-        """What a client process needs to connect."""
         return {"module": "postgres", "dsns": [server.dsn for server in self.servers]}
 
     def stop(self) -> None:
@@ -157,7 +156,7 @@ class Servers:
 
 
 def fill(server: Server, accounts: Iterable[int], balance: int) -> None:
-    """Make the table and these accounts."""
+    """Creates the table with these accounts."""
     with psycopg.connect(server.dsn) as connection:
         connection.execute("CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL)")
         with connection.cursor().copy("COPY accounts FROM STDIN") as copy:
@@ -168,7 +167,6 @@ def fill(server: Server, accounts: Iterable[int], balance: int) -> None:
 
 
 def count_money(servers: Iterable[Server]) -> int:
-    """On all of them."""
     return sum(_ask(server, "SELECT sum(balance) FROM accounts") for server in servers)
 
 
@@ -177,7 +175,7 @@ def settings_of(servers: Iterable[Server]) -> dict[str, Any]:
 
 
 def syncs_of(servers: Iterable[Server]) -> dict[str, int]:
-    """WAL syncs since the start, over all servers."""
+    """Counts the WAL syncs of all servers since they started."""
     return {"fsyncs": sum(_ask(server, "SELECT wal_sync FROM pg_stat_wal") for server in servers)}
 
 
@@ -188,26 +186,26 @@ def _ask(server: Server, query: str) -> int:
 
 def _one(connection: psycopg.Connection[Any], query: Any) -> Any:
     row = connection.execute(query).fetchone()
-    assert row is not None, "one row is asked for"
+    assert row is not None, "the query must return a row"
     return row[0]
 
 
 def draw_accounts(rows: int, rng: Random) -> tuple[int, int]:
-    """(source, target): one account of each server, either way."""
+    """Returns (source, target) on different servers, in a random direction."""
     odd = rng.randrange(0, rows, SERVERS) + 1
     even = rng.randrange(0, rows, SERVERS) + 2
     return (odd, even) if rng.random() < 0.5 else (even, odd)
 
 
 class TwoPhase:
-    """A connection to each server, and transfers over both; `name` is nobody else's."""
+    """Runs transfers over one connection to each server. `name` must be unique."""
 
     def __init__(self, dsns: list[str], name: str) -> None:
         self.connections = [psycopg.connect(dsn) for dsn in dsns]
         self.name, self.number = name, 0
 
     def move(self, source: int, target: int) -> None:
-        """One unit; the accounts lie on different servers."""
+        """Moves one unit between accounts on different servers."""
         self.number += 1
         for account in sorted((source, target), key=server_of):
             self._prepare(server_of(account), account, account == source)
@@ -231,12 +229,12 @@ class TwoPhase:
 
 
 def server_of(account: int) -> int:
-    """0: odd accounts, 1: even ones."""
+    """Returns 0 for odd accounts and 1 for even ones."""
     return (account + 1) % SERVERS
 
 
 class Transfers(TwoPhase):
-    """One client: one transfer after the other."""
+    """One client runs one transfer after another."""
 
     def __init__(self, dsns: list[str], rows: int, name: str, rng: Random) -> None:
         super().__init__(dsns, name)
@@ -247,6 +245,5 @@ class Transfers(TwoPhase):
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
-    """The clients of one process."""
     names = [f"{process}-{client}" for client in range(clients)]
     return [Transfers(arguments["dsns"], rows, name, Random(name)) for name in names]

@@ -1,4 +1,4 @@
-"""What running processes cost, from /proc: memory as Pss (a shared page is split among those who share it), and CPU."""
+"""Reads the CPU time and memory of processes from /proc. Pss divides each shared page among its processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MB = 1_000_000
 
 
 def pss_mb(pid: int) -> float:
-    """Proportional set size in MB (10^6 bytes)."""
+    """Returns the proportional set size in MB (10^6 bytes)."""
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss:"):
             return int(line.split()[1]) * 1024 / MB
@@ -20,13 +20,13 @@ def pss_mb(pid: int) -> float:
 
 
 def cpu_s(pid: int) -> float:
-    """Seconds of CPU since its start, its threads included, its children not."""
+    """Returns the CPU seconds of a process since its start, including threads but not children."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def cpu_percent(pids: Iterable[int], seconds: float) -> float:
-    """What the processes use together from now on for `seconds`, in % of one core."""
+    """Measures the processes' combined CPU use over the next `seconds`, in % of one core."""
     chosen = list(pids)
     begun, before = time.monotonic(), sum(map(cpu_s, chosen))
     time.sleep(seconds)
@@ -34,7 +34,7 @@ def cpu_percent(pids: Iterable[int], seconds: float) -> float:
 
 
 def is_compiled(pid: int) -> bool:
-    """Does the process, a node, run machine code that `make compiled` made?"""
+    """Returns whether a node has loaded the code from `make compiled`."""
     return "/build/nodes/" in Path(f"/proc/{pid}/maps").read_text()
 
 
@@ -43,7 +43,7 @@ def command(pid: int) -> str:
 
 
 def children(pid: int) -> list[int]:
-    """Of all its threads; of one that has ended none."""
+    """Returns the children of all its threads, or none if the process has exited."""
     found = []
     with suppress(FileNotFoundError, ProcessLookupError):
         for task in Path(f"/proc/{pid}/task").iterdir():
@@ -52,12 +52,12 @@ def children(pid: int) -> list[int]:
 
 
 def family(pid: int) -> list[int]:
-    """The process and all that descend from it."""
+    """Returns the process and all its descendants."""
     return [pid, *(each for child in children(pid) for each in family(child))]
 
 
 def family_cpu_s(pid: int) -> float:
-    """Seconds of CPU since their start of the process and all that descend from it, without those that have ended."""
+    """Returns the CPU seconds of the process and its living descendants."""
     total = 0.0
     for each in family(pid):
         with suppress(FileNotFoundError, ProcessLookupError):

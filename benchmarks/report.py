@@ -1,4 +1,4 @@
-"""From measured points to medians, ratios, bars: pure, so that a kept JSON can be judged again."""
+"""Computes medians, ratios and verdicts from measured points. It is pure, so a saved result can be judged again."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ PEER, REST_PEER, HOT_PEER, ATOMIC_PEER = "postgres-2pc", "rest-2pc", "contended-
 
 @dataclass(frozen=True)
 class Faster:
-    """`subject`'s transfers a second over `peer`'s, side by side and each at its best number of clients, is at least
-    `bar`."""
+    """Requires `subject` to be at least `bar` times as fast as `peer`, each with its best number of clients."""
 
     subject: str
     peer: str
@@ -22,7 +21,7 @@ class Faster:
 
 @dataclass(frozen=True)
 class AtMost:
-    """`figure` of `subject` is at most `bar`, in the worst round."""
+    """Requires `figure` of `subject` to be at most `bar` in the worst round."""
 
     subject: str
     figure: str
@@ -48,13 +47,13 @@ AT_MOST = (
     AtMost("up", "ready_s", 12.0, "s", "make up on an installed home, until /readyz is 200"),
 )
 PEERS = {each.subject: each.peer for each in FASTER} | {each.peer: each.peer for each in FASTER}
-PEERS |= {"interactive-1": "txstore-1"}  # no bar: what round trips cost
+PEERS |= {"interactive-1": "txstore-1"}  # this has no bar; it shows the cost of round trips
 
 Rates = dict[str, dict[int, float]]
 
 
 def medians(points: list[dict[str, Any]]) -> Rates:
-    """Subject -> clients -> the median over the rounds of transfers a second."""
+    """Returns the median transfers per second over all rounds, by subject and number of clients."""
     found: dict[str, dict[int, list[float]]] = {}
     for point in points:
         found.setdefault(point["subject"], {}).setdefault(point["clients"], []).append(point["per_second"])
@@ -65,14 +64,14 @@ def medians(points: list[dict[str, Any]]) -> Rates:
 
 
 def best(of_subject: dict[int, float]) -> tuple[int, float]:
-    """(clients, transfers a second) where the subject is fastest."""
+    """Returns (clients, transfers per second) for the subject's fastest point."""
     clients = max(of_subject, key=lambda each: of_subject[each])
     return clients, of_subject[clients]
 
 
 def ratio(pairs: list[tuple[float, float]]) -> tuple[float, float]:
-    """Of transfers a second in pairs of windows: the first side's mean over the second's, and its standard error (of a
-    ratio estimator: Cochran, Sampling Techniques, section 6.4)."""
+    """Returns the first side's mean rate over the second's, and the standard error of this ratio estimator (Cochran,
+    Sampling Techniques, section 6.4)."""
     ours, theirs = (statistics.fmean(pair[side] for pair in pairs) for side in (0, 1))
     if not theirs:
         return 0.0, 0.0
@@ -82,7 +81,7 @@ def ratio(pairs: list[tuple[float, float]]) -> tuple[float, float]:
 
 
 def verdicts(pairs: list[dict[str, Any]], figures: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Each bar whose sides were measured: its words with the numbers, its value, and whether it is met."""
+    """Returns a description, the value and the verdict for each bar that was measured."""
     found = []
     for each in FASTER:
         measured = [pair for pair in pairs if (pair["subject"], pair["peer"]) == (each.subject, each.peer)]
@@ -120,7 +119,7 @@ def _verdict(subject: str, figure: str, words: str, value: float, bar: float, me
 
 
 def table(points: list[dict[str, Any]], rates: Rates) -> str:
-    """One line per subject and number of clients."""
+    """Formats one line per subject and number of clients."""
     lines = [f"{'subject':14} {'clients':>7} {'median /s':>10} {'x peer':>7} {'p50 ms':>8} {'p99 ms':>8}  rounds"]
     for subject, by_clients in rates.items():
         peer = best(rates.get(PEERS.get(subject, ""), {0: 0.0}))[1]

@@ -1,7 +1,7 @@
-"""Transfers over REST, on the web server as `up` runs it: into our cluster, and beside it two peers on the same server.
+"""Measures transfers over REST. Our cluster and two peers all use the web server as `up` runs it.
 
-`rest-nothing` is what the server, Django and its middleware cost by themselves; `rest-2pc` moves the money by psycopg
-two-phase commit over two PostgreSQL servers. A client is a thread with a kept connection, one request after the other.
+`rest-nothing` shows the cost of the server, Django and its middleware alone. `rest-2pc` uses psycopg's two-phase commit
+over two PostgreSQL servers. Each client is a thread that sends one request after another on a persistent connection.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PEER_SETTINGS = "benchmarks.rest_settings"
 
 
 class RestStore(Store):
-    """Our cluster with its web server."""
+    """This subject is our cluster with its web server."""
 
     name = "rest-txstore"
 
@@ -47,7 +47,7 @@ class RestStore(Store):
 
 
 class RestPeer:
-    """A web server with the peers' views, and `servers` for the one that moves money."""
+    """Runs a web server with the peers' views. Only the view that moves money needs `servers`."""
 
     def __init__(self, directory: Path, servers: postgres.Servers | None) -> None:
         self.name, self.servers, self.is_durable = "rest-2pc" if servers else "rest-nothing", servers, bool(servers)
@@ -90,13 +90,10 @@ class RestPeer:
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
-    """The clients of one process."""
     return [Transfers(arguments, rows, Random(f"{process}-{client}")) for client in range(clients)]
 
 
 class Transfers:
-    """One client."""
-
     PATIENCE_S = 15.0
 
     def __init__(self, arguments: dict[str, Any], rows: int, rng: Random) -> None:
@@ -105,7 +102,7 @@ class Transfers:
         self.path, self.shape, self.rows, self.rng = arguments["path"], arguments["shape"], rows, rng
 
     def transfer(self) -> None:
-        """RuntimeError for an answer that is not 200."""
+        """Raises RuntimeError unless the status is 200."""
         self.connection.request("POST", self.path, json.dumps(self._body()), self.headers)
         response = self.connection.getresponse()
         text = response.read()

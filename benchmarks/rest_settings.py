@@ -1,4 +1,4 @@
-"""Django's settings for the peers behind REST: the product's own, with other views."""
+"""The REST peers use the product's Django settings with their own views."""
 
 from txstore.settings import *  # noqa: F403
 

@@ -1,7 +1,7 @@
-"""The peers behind REST: a view that does nothing, and one that moves money by two-phase commit over two PostgreSQL.
+"""Defines the REST peers: one view does nothing, and one moves money by two-phase commit over two PostgreSQL servers.
 
-Both stand on the product's own server, middleware, authentication, parser and renderer. `TXSTORE_BENCH_DSNS` names the
-servers. Each of the web server's threads keeps its own connections, as a careful author would have it.
+Both use the product's server, middleware, authentication, parser and renderer. `TXSTORE_BENCH_DSNS` names the servers.
+Each thread keeps its own connections, as it would in a well-written application.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _own = threading.local()
 
 
 class Nothing(APIView):
-    """Takes a body, and answers."""
+    """Parses the body and replies."""
 
     def post(self, request: Request) -> Response:
         return Response({"state": "committed", "statements": len(request.data["statements"])})
 
 
 class Transfer(APIView):
-    """`{"source", "target"}`: one from the one to the other, on two servers."""
+    """Moves one unit from `source` to `target`, which are on different servers."""
 
     def post(self, request: Request) -> Response:
         if not hasattr(_own, "servers"):

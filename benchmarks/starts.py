@@ -1,7 +1,4 @@
-"""How long three nodes take from their start until every group has a leader that serves.
-
-Twice: founded just now, and again, with the accounts on their disks.
-"""
+"""Measures the time from starting three nodes until every group has a serving leader."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ BALANCE = 1_000
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """`first_s` and `again_s`: seconds."""
+    """Returns the seconds for a new cluster (`first_s`) and for a restart with the accounts on disk (`again_s`)."""
     figures: dict[str, Any] = {"rows": options.rows}
     for name in ("first_s", "again_s"):
         store = Store(directory, replicas=3, multiplexed=False)

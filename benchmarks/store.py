@@ -1,8 +1,8 @@
-"""Ours: three node processes with one or three replicas a group, and transfers through the native client.
+"""Measures transfers through the Python client, on three nodes with one or three replicas per group.
 
-A client is a thread that has one transfer under way, as a client of the peer is. Both accounts lie on two shards.
-`--multiplexed` puts all clients of a process on one connection to each node instead: what the store does when threads
-and their switches cost nothing.
+As for the peer, each client is a thread with one running transfer. The two accounts are on different shards. With
+`--multiplexed`, all clients of a process share one connection per node, which shows the store's rate without the cost
+of client threads.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ CREDIT = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
 
 @functools.cache
 def account_shard(account: int) -> int:
-    """Kept, so that the clients have no more to do than the peer's."""
+    """The result is cached, so that our clients do no more work than the peer's."""
     return shard_of_slot(shard_slot(("INT",), (account,)), SHARDS)
 
 
 def draw_transfer(rows: int, rng: Random) -> Request:
-    """A transfer between accounts on two shards."""
+    """Returns a random transfer between accounts on two shards."""
     source = rng.randint(1, rows)
     home = account_shard(source)
     while account_shard(target := rng.randint(1, rows)) == home:
@@ -57,7 +57,7 @@ def transfer(source: int, target: int) -> Request:
 
 
 def fill(client: Cluster, rows: int, balance: int) -> None:
-    """Make the table and its accounts."""
+    """Creates the table and its accounts."""
     client.execute(TABLE)
     for first in range(1, rows + 1, ROWS_PER_INSERT):
         accounts = range(first, min(first + ROWS_PER_INSERT, rows + 1))
@@ -67,12 +67,12 @@ def fill(client: Cluster, rows: int, balance: int) -> None:
 
 
 class Store:
-    """One cluster with its accounts: one subject of the benchmark."""
+    """This subject is one cluster with its accounts."""
 
     is_durable = True
 
     def __init__(self, directory: Path, replicas: int, multiplexed: bool, kind: str = "txstore") -> None:
-        """`kind` of clients: one of KINDS."""
+        """`kind` selects the class of the clients from KINDS."""
         self.name, self.replicas, self.multiplexed = f"{kind}-{replicas}", replicas, multiplexed
         self.kind = kind
         self.cluster = LocalCluster(directory, NODES, SHARDS, replicas, restart_s=None)
@@ -86,34 +86,33 @@ class Store:
             fill(client, rows, balance)
 
     def total(self) -> int:
-        """The money on all shards, on one snapshot."""
+        """Sums the balances of all shards on one snapshot."""
         with self.cluster.client() as client:
             return int(client.query("SELECT SUM(balance) FROM accounts")[0][0])
 
     def facts(self) -> dict[str, Any]:
-        """What the running nodes say: replicas of each group, and the journal's own words on syncing."""
+        """Reads each group's number of replicas and the journals' statistics from the running nodes."""
         status = self.cluster.status()
         counted = {group["group"]: len(group["replicas"]) for group in status["groups"]}
         journals = {f"n{node}": self.cluster.statistics(node).get("journal") for node in self.cluster.numbers}
         # The system shard, with the catalog, is on every node; a transfer never touches it.
         if {count for group, count in counted.items() if group != "s0"} != {self.replicas}:
-            raise RuntimeError(f"{self.name} was to have {self.replicas} replicas a group, its status says {counted}")
+            raise RuntimeError(f"{self.name} needs {self.replicas} replicas per group, but its status says {counted}")
         compiled = all(map(processes.is_compiled, Store.pids(self)))
         return {"groups": counted, "replicas": self.replicas, "journals": journals, "compiled": compiled}
 
     def counters(self) -> dict[str, int]:
-        """fdatasyncs of all journals since their nodes started."""
+        """Counts the fdatasyncs of all journals since their nodes started."""
         journals = [self.cluster.statistics(node)["journal"] for node in self.cluster.numbers]
         return {"fsyncs": sum(int(journal["fdatasync"]) for journal in journals)}
 
     def pids(self) -> list[int]:
-        """Of its processes, without those that they started."""
+        """Returns the pids of the nodes, without their children."""
         return [process.pid for process in self.cluster.processes.values()]
 
     def arguments(self) -> dict[str, Any]:
-        """What a client process needs to connect."""
-        told = {"endpoints": self.cluster.endpoints(), "secret": self.cluster.secret}
-        return {"module": "store", "multiplexed": self.multiplexed, "kind": self.kind} | told
+        access = {"endpoints": self.cluster.endpoints(), "secret": self.cluster.secret}
+        return {"module": "store", "multiplexed": self.multiplexed, "kind": self.kind} | access
 
     def stop(self) -> None:
         self.cluster.terminate()
@@ -122,7 +121,6 @@ class Store:
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Any]:
-    """The clients of one process."""
     endpoints, secret = arguments["endpoints"], arguments["secret"]
     if not arguments["multiplexed"]:
         cluster = Cluster.connect(endpoints, secret=secret)
@@ -138,21 +136,20 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
 
 
 class Transfers:
-    """One client: one transfer after the other through a client object that its process shares."""
+    """Runs one transfer after another, through a Cluster that the whole process shares."""
 
     def __init__(self, cluster: Cluster, rows: int, rng: Random) -> None:
         self.cluster, self.rows, self.rng = cluster, rows, rng
 
     def transfer(self) -> None:
-        """Raises what the client raises."""
         self.cluster.submit(draw_transfer(self.rows, self.rng))
 
     def close(self) -> None:
-        """The client object belongs to the process."""
+        """Does nothing, because the Cluster belongs to the process."""
 
 
 class Contended(Transfers):
-    """All clients want the same ten accounts. Who lost is tried again by gateway and client."""
+    """All clients use the same ten accounts. The gateway and the client retry after a conflict."""
 
     most_attempts = 0
 
@@ -162,7 +159,7 @@ class Contended(Transfers):
 
 
 class Interactive(Transfers):
-    """Statement by statement: three round trips. Who loses a row to an older one does it again."""
+    """Sends the statements one by one, in three round trips, and retries when it is wounded."""
 
     def transfer(self) -> None:
         debit, credit = draw_transfer(self.rows, self.rng).statements
@@ -178,7 +175,7 @@ KINDS = {"txstore": Transfers, "contended": Contended, "interactive": Interactiv
 
 
 class Multiplexed:
-    """`clients` clients on one connection to one node: each answer sends its client's next transfer."""
+    """Runs `clients` clients on one connection to one node. Each reply triggers the next transfer."""
 
     PATIENCE_S = 15.0
 
@@ -190,7 +187,7 @@ class Multiplexed:
         self.numbers, self.begun = count(1), dict[int, float]()
 
     def work(self, tally: Tally) -> None:
-        """Until all is over; it rests only when every transfer under way is answered."""
+        """Runs until the measurement ends. It pauses only after every running transfer has been answered."""
         while tally.turn():
             for _ in range(self.clients):
                 self._send()

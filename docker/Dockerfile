@@ -1,5 +1,5 @@
-# One image for every program of txstore: what a container does is its command. docs/docker.md tells how to use it;
-# tests/e2e/image.py does what stands here without an engine, so keep to the instructions that it knows.
+# All programs of txstore share this image, and a container's command selects one (docs/docker.md). tests/e2e/image.py
+# executes this file without Docker, so use only the instructions that it supports.
 FROM debian:bookworm-slim AS base
 RUN apt-get update && \
     apt-get install -y --no-install-recommends python3 && \
@@ -10,13 +10,13 @@ RUN apt-get update && \
     apt-get install -y --no-install-recommends python3-venv
 WORKDIR /opt/txstore
 COPY requirements.txt ./
-# Whatever stands before that part is the product's.
+# The runtime requirements are those above the heading "Compiling the nodes".
 RUN python3 -m venv .venv && \
     sed '/^# Compiling the nodes/,$d' requirements.txt >product.txt && \
     .venv/bin/python -m pip install --no-cache-dir --disable-pip-version-check -r product.txt && \
     .venv/bin/python -m pip uninstall -y pip setuptools
 
-# The nodes as machine code; of the compiler nothing gets into the image.
+# The nodes are compiled in a separate stage, so that the compiler stays out of the image.
 FROM build AS compiled
 RUN apt-get install -y --no-install-recommends gcc python3-dev
 RUN sed '/^# Tests and checks/,$d' requirements.txt >compiling.txt && \
@@ -26,7 +26,7 @@ COPY nodes nodes
 RUN .venv/bin/python -m nodes.compile
 
 FROM base AS txstore
-# The volumes of data take the owner of this directory.
+# The data volumes inherit the owner of this directory.
 RUN useradd --system --uid 10001 --user-group --no-create-home --shell /usr/sbin/nologin txstore && \
     install -d -o txstore -g txstore -m 0700 /var/lib/txstore
 WORKDIR /opt/txstore
@@ -38,7 +38,7 @@ COPY monitoring monitoring
 COPY txstore txstore
 COPY templates templates
 COPY docs docs
-# The root file system is read-only where compose.yaml runs it: no bytecode could be written later.
+# compose.yaml makes the root file system read-only, so bytecode cannot be written later.
 RUN .venv/bin/python -m compileall -q -j 0 nodes build monitoring txstore .venv/lib
 ENV PATH=/opt/txstore/.venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1 \

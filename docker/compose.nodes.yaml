@@ -1,8 +1,8 @@
-# Beside compose.yaml: the nodes can be reached from this machine, for programs that use the Python client.
+# Add this file to compose.yaml to publish the nodes on this machine, for programs that use the Python client.
 #
 #   docker compose -f docker/compose.yaml -f docker/compose.nodes.yaml up --detach
 #
-# Their clients need the credential of clients: docker/secrets/cluster-secret.
+# These programs need the client credential in docker/secrets/cluster-secret.
 services:
   n1:
     ports: ["127.0.0.1:${TXSTORE_NODE_PORT_1:-7101}:7101"]

@@ -1,10 +1,10 @@
-# Three nodes, the web server, a Celery worker and beat, with Redis as their broker and PostgreSQL for Django's tables.
+# Runs three nodes, the web server, a Celery worker and beat, with Redis as the broker and PostgreSQL for Django.
 #
 #   sh docker/secrets.sh
 #   docker compose -f docker/compose.yaml build
 #   docker compose -f docker/compose.yaml up --detach
 #
-# docs/docker.md tells the rest. tests/e2e/test_docker.py runs every command of this file with its environment.
+# See docs/docker.md. tests/e2e/test_docker.py runs every command in this file with its environment.
 name: txstore
 
 x-program: &program
@@ -22,7 +22,7 @@ x-program: &program
 x-node: &node
   <<: *program
   command: [python, -m, nodes, serve]
-  # A node hands its leaderships over first; it takes about a second.
+  # A node first hands over the groups that it leads, which takes about a second.
   stop_signal: SIGTERM
   stop_grace_period: 15s
   networks: [store]
@@ -40,7 +40,7 @@ x-node-environment: &node-environment
   TXSTORE_METRICS: 0.0.0.0:9101
   TXSTORE_DATA: /var/lib/txstore
   TXSTORE_SECRETS: /run/secrets
-  # Fixed by the founding, the first time that the nodes meet: later they must stay what they were.
+  # These are fixed when the nodes first meet, and must not change afterwards.
   TXSTORE_SHARDS: ${TXSTORE_SHARDS:-6}
   TXSTORE_REPLICAS: ${TXSTORE_REPLICAS:-3}
   TXSTORE_ENGINE: sqlite
@@ -79,7 +79,7 @@ services:
     environment: {<<: *node-environment, TXSTORE_NODE: "3"}
     volumes: ["n3-data:/var/lib/txstore"]
 
-  # Django's tables and the user admin; it ends when they are there.
+  # Creates Django's tables and the user admin, and then exits.
   prepare:
     <<: *front
     build: {context: .., dockerfile: docker/Dockerfile}
@@ -118,7 +118,7 @@ services:
     <<: *front
     command: [python, -m, celery, --app, txstore.celery, worker, --pool=threads, --concurrency=4, --without-gossip,
               --without-mingle]
-    # It carries out what operators order in the admin; without operator-secret only `manage.py cluster` does.
+    # The worker executes the admin's operations. Without operator-secret, only `manage.py cluster` can run them.
     secrets: [cluster-secret, operator-secret, django-secret-key, database-url, broker-url]
     depends_on: &after-broker
       prepare: {condition: service_completed_successfully}
@@ -159,7 +159,7 @@ services:
       POSTGRES_USER: txstore
       POSTGRES_DB: txstore
       POSTGRES_PASSWORD_FILE: /run/secrets/postgres-password
-    # A fast shutdown: it does not wait for who is still connected.
+    # SIGINT requests a fast shutdown, which does not wait for connected clients.
     stop_signal: SIGINT
     stop_grace_period: 60s
     shm_size: 128mb
@@ -223,7 +223,7 @@ services:
       start_interval: 1s
 
 networks:
-  # Who is not in it cannot reach a node, nor the other way round.
+  # Only services in this network can reach the nodes or be reached by them.
   store: {}
   front: {}
   monitoring: {}

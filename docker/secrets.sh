@@ -1,12 +1,12 @@
 #!/bin/sh
-# Make the secrets of compose.yaml, once: a file that exists is left as it is.
+# Creates the secrets of compose.yaml. Existing files are kept.
 #
 #   secrets.sh [FOLDER]                 default: `secrets` beside this script
-#   secrets.sh rotate NAME [FOLDER]     a new node-secret, cluster-secret or operator-secret; the former one still counts
-#   secrets.sh end NAME [FOLDER]        it does not count any more
+#   secrets.sh rotate NAME [FOLDER]     adds a new node-secret, cluster-secret or operator-secret; the old one stays valid
+#   secrets.sh end NAME [FOLDER]        removes the old one
 #
-# The folder is for its owner alone. The files in it can be read by anybody who gets that far: an engine mounts each of
-# them into containers whose users have other numbers than the owner.
+# Only the owner can open the folder. The files in it are world-readable, because Docker mounts them into containers
+# that run with other user ids.
 set -eu
 cd "$(dirname "$0")"
 random() { od -An -N32 -tx1 /dev/urandom | tr -d ' \n'; }
@@ -17,7 +17,7 @@ rotate | end)
     present=$(head -n 1 "$file")
     [ "$1" = end ] || present="$(random)
 $present"
-    # The same file, for containers see no other one in its place.
+    # Write in place, because containers would not see a file that replaces the mounted one.
     chmod u+w "$file"
     printf '%s\n' "$present" >"$file"
     chmod u-w "$file"
@@ -30,7 +30,7 @@ mkdir -p "$folder"
 chmod 0700 "$folder"
 
 make() {
-    # make NAME TEXT: whole or not at all.
+    # `make NAME TEXT` creates the file atomically.
     [ -e "$folder/$1" ] || {
         printf '%s\n' "$2" >"$folder/$1.new"
         chmod 0444 "$folder/$1.new"
@@ -44,7 +44,7 @@ for name in api-token admin-password node-secret cluster-secret operator-secret 
 done
 make database-url "postgres://txstore:$(cat "$folder/postgres-password")@postgres:5432/txstore"
 make broker-url "redis://:$(cat "$folder/redis-password")@redis:6379/0"
-# A message that is lost with Redis was a check that is due again in seconds: nothing is written to disk.
+# Redis writes nothing to disk, because a lost message is only a check that is due again in seconds.
 make redis.conf "requirepass $(cat "$folder/redis-password")
 save \"\"
 appendonly no

@@ -1,4 +1,4 @@
-"""The admin's page of registered databases. A password goes in and never comes out."""
+"""Defines the admin page for registered databases. It never shows a password."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class DatabaseForm(forms.ModelForm):
             self.fields["password"].help_text = KEPT
 
     def clean(self) -> dict[str, Any]:
-        """Whoever may change a row does not learn the password by having it sent to a server of their own."""
+        """Keeps an editor from learning the password by sending it to another server."""
         found: dict[str, Any] = super().clean() or self.cleaned_data
         if self.instance.password_encrypted and {"host", "port"} & set(self.changed_data) and not found.get("password"):
             self.add_error("password", "Another server gets the password, so enter it again.")

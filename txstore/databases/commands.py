@@ -1,9 +1,8 @@
-"""Runs a statement of a user in PostgreSQL: its parameters come from JSON, and its result goes to JSON.
+"""Runs a user's statement in PostgreSQL, and converts its parameters from JSON and its result to JSON.
 
-It goes by the extended query protocol, which takes a single command. So no text can end the transaction behind another
-statement, and the first word shows what a text does. Parameters are sent as text, and PostgreSQL finds their types.
-
-docs/rest.md has the table of values. Types that it does not name are told as PostgreSQL writes them.
+The extended query protocol allows only one command, so a text cannot hide a COMMIT after another statement, and its
+first word shows what it does. Parameters are sent as text, and PostgreSQL infers their types. Types that docs/rest.md
+does not list are returned in PostgreSQL's text format.
 """
 
 from __future__ import annotations
@@ -30,36 +29,36 @@ from nodes.client.work import interruptible
 from nodes.errors import BadRequest, TooLarge
 from nodes.json_values import time_to_json, value_to_json
 
-MOST_ROWS, MOST_BYTES = 10_000, 8 << 20  # of a result, as of txstore's own tables
+MOST_ROWS, MOST_BYTES = 10_000, 8 << 20  # per result, as for txstore's own tables
 LEADING = r"(?:\s|\(|--[^\r\n]*[\r\n]|/\*(?:(?!/\*|\*/).)*\*/)*+"
 LEADING_MOST = 10_000  # characters
-TAKEN = re.compile(rf"{LEADING}(?:SELECT|INSERT|UPDATE|DELETE|MERGE|WITH|VALUES|TABLE|CALL)\b", re.I | re.S)
-PATIENCE = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
-LOCK_SHARE = 0.9  # of the time, so that a wait for a lock is told as what it is
+ALLOWED = re.compile(rf"{LEADING}(?:SELECT|INSERT|UPDATE|DELETE|MERGE|WITH|VALUES|TABLE|CALL)\b", re.I | re.S)
+SET_TIMEOUTS = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
+LOCK_SHARE = 0.9  # the lock timeout expires first, so that a lock wait is reported as such
 BYTEA = 17
 
 Value = None | bool | int | float | str
 
 
 def refuse(sql: str, number: int) -> None:
-    """BadRequest for a statement that does not read or write rows."""
-    if not TAKEN.match(sql[:LEADING_MOST]):
+    """Raises BadRequest unless the statement reads or writes rows."""
+    if not ALLOWED.match(sql[:LEADING_MOST]):
         words = "a database takes SELECT, INSERT, UPDATE, DELETE, MERGE, WITH, VALUES, TABLE and CALL over REST"
         raise BadRequest(f"{words}; nothing happened", sqlstate="0A000", statement=number)
 
 
 def run(alias: str, sql: str, params: Sequence[Value], seconds: float) -> dict[str, Any]:
-    """What the statement gives, as docs/rest.md has a result. Django's errors, or TooLarge."""
+    """Returns the result in the form of docs/rest.md. Raises Django's database errors or TooLarge."""
     connection = connections[alias]
     milliseconds = max(1, int(seconds * 1000))
     with connection.cursor() as cursor:
-        cursor.execute(PATIENCE, [str(milliseconds), str(max(1, int(milliseconds * LOCK_SHARE)))])
+        cursor.execute(SET_TIMEOUTS, [str(milliseconds), str(max(1, int(milliseconds * LOCK_SHARE)))])
     found: dict[str, Any] = CursorWrapper(_Command(connection.connection), connection).execute(sql, params)
     return found
 
 
 class _Command:
-    """What Django's CursorWrapper takes for a cursor. Through it the statement gets the wrappers of txstore.atomic."""
+    """Acts as the cursor of Django's CursorWrapper, so that the execute wrappers of txstore.atomic apply."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self._connection, self._pgconn = connection, connection.pgconn
@@ -80,7 +79,7 @@ class _Command:
         if not any(isinstance(value, str) for value in params):
             self._pgconn.send_query_params(sql, values)
             return
-        self._pgconn.send_prepare(b"", sql)  # one of the texts may stand for bytes, in base64
+        self._pgconn.send_prepare(b"", sql)  # only a parameter's type shows whether a string is base64
         self._last_result()
         self._pgconn.send_describe_prepared(b"")
         described = self._last_result()
@@ -90,7 +89,7 @@ class _Command:
         self._pgconn.send_query_prepared(b"", values)
 
     def _last_result(self) -> Any:
-        """The result that ends the command. The rows, which come before it one by one, are kept."""
+        """Collects the rows, which arrive one by one, and returns the command's final result."""
         self._wait(generators.send(self._pgconn))
         last = None
         while result := self._wait(generators.fetch(self._pgconn)):
@@ -106,12 +105,12 @@ class _Command:
         texts = [row.get_value(0, at) for at in range(row.nfields)]
         self._size += sum(len(text or b"") for text in texts)
         if len(self._rows) == MOST_ROWS or self._size > MOST_BYTES:
-            self._connection.close()  # the only way not to read the rest
+            self._connection.close()  # this is the only way to skip the remaining rows
             raise TooLarge(f"a result has at most {MOST_ROWS:,} rows and {MOST_BYTES >> 20} MiB; nothing happened")
         self._rows.append([_to_json(text, row.ftype(at)) for at, text in enumerate(texts)])
 
     def _wait(self, step: Any) -> Any:
-        """It ends early when the web server has stopped the request."""
+        """Waits for PostgreSQL, unless the web server cancels the request."""
         return interruptible(lambda: self._connection.wait(step), self._break_off)
 
 
@@ -127,11 +126,11 @@ def _to_text(value: Value) -> bytes | None:
 
 
 def _from_base64(text: bytes) -> bytes:
-    """The same bytes as PostgreSQL writes them."""
+    """Converts base64 to PostgreSQL's hex format."""
     try:
         return b"\\x" + base64.b64decode(text, validate=True).hex().encode()
     except ValueError as error:
-        raise BadRequest("a value for a BYTEA is no base64; nothing happened", sqlstate="22P02") from error
+        raise BadRequest("a BYTEA value is not valid base64; nothing happened", sqlstate="22P02") from error
 
 
 def _to_json(text: bytes | None, type: int) -> Any:
@@ -139,7 +138,7 @@ def _to_json(text: bytes | None, type: int) -> Any:
 
 
 def _time_to_json(text: str) -> str:
-    """What is no time in Python, such as `infinity`, stays as PostgreSQL writes it."""
+    """Keeps PostgreSQL's text for values that Python cannot represent, such as `infinity`."""
     try:
         return time_to_json(datetime.fromisoformat(text))
     except ValueError:
@@ -158,5 +157,4 @@ _OF_TYPE: dict[int, Callable[[str], Any]] = {
     1184: _time_to_json,
     3802: lambda text: msgspec.Raw(text.encode()),
 }
-"""By the numbers that PostgreSQL gives to its types: boolean, bytea, bigint, smallint, integer, json, real, double
-precision, timestamptz, jsonb."""
+"""The keys are the OIDs of bool, bytea, int8, int2, int4, json, float4, float8, timestamptz and jsonb."""

@@ -1,6 +1,6 @@
-"""The facts for the health check `databases`: what each registered database says now.
+"""Queries each registered database for the health check `databases`.
 
-The process that asks, the worker, then also settles what others left prepared there.
+As a side effect, the worker starts to resolve the prepared transactions that other processes left there.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ AT_ONCE = 8
 
 
 def conditions() -> list[Condition]:
-    """All databases are asked at the same time, because one that does not answer takes some seconds."""
+    """Queries the databases in parallel, because an unreachable one takes several seconds."""
     with ThreadPoolExecutor(AT_ONCE) as threads:
         return list(threads.map(_ask, refresh()))
 
@@ -33,5 +33,5 @@ def _ask(name: str) -> Condition:
 
 
 def _reason(error: Error) -> str:
-    """The last part of the error, without the address, for all staff and the webhook get the words of a check."""
+    """Strips the address from the error, because all staff and all alert receivers see a check's message."""
     return str(error).strip().partition("\n")[0].rpartition(": ")[2]

@@ -1,6 +1,6 @@
-"""What a caller is told of an error of PostgreSQL: the code of the API that fits, with PostgreSQL's own words.
+"""Translates a PostgreSQL error to the matching API error, with PostgreSQL's own message.
 
-Words without an SQLSTATE come from the client library and may name the address, so they are never told.
+Messages without an SQLSTATE come from the client library and may contain the address, so callers never see them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from nodes.errors import (
 )
 from txstore.atomic.databases import sqlstate
 
-# By the SQLSTATE, or its first letters.
+# A key is an SQLSTATE or its class.
 CLASSES: dict[str, type[StoreError]] = {
     "40001": Conflict,
     "40P01": Conflict,
@@ -32,17 +32,17 @@ CLASSES: dict[str, type[StoreError]] = {
     "53": Unavailable,
     "57": Unavailable,
 }
-BROKEN = ("", "08", "57P")  # the session is over, so a COMMIT that was under way may have happened
+BROKEN = ("", "08", "57P")  # the session has ended, so a running COMMIT may have succeeded
 
 
-def told(error: Error, database: str, may_have_happened: bool) -> StoreError:
-    """`database` "": it is not known which one. `may_have_happened`: the error came while one database committed."""
+def translate(error: Error, database: str, may_have_happened: bool) -> StoreError:
+    """`database` is "" if it is unknown. `may_have_happened` means that a single database was committing."""
     cause = error.__cause__
     code = sqlstate(error)
     fields: dict[str, Any] = {"sqlstate": code or "08006", "detail": {"database": database} if database else {}}
     where = f"the database {database}" if database else "a database"
     if may_have_happened and any(code == start or (start and code.startswith(start)) for start in BROKEN):
-        words = f"the session at {where} ended while it committed. With an Idempotency-Key the outcome can be asked for"
+        words = f"the session at {where} ended while it committed. Only an Idempotency-Key lets you look up the outcome"
         return OutcomeUnknown(words, **fields)
     if not code:
         return Unavailable(f"the session at {where} ended; nothing happened", **fields)

@@ -1,4 +1,4 @@
-"""Passwords of databases, encrypted by Fernet with a key that is derived from Django's secret key."""
+"""Encrypts database passwords with Fernet, using a key derived from Django's secret key."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SALT = "txstore.databases.passwords"
 
 
 class Unreadable(Exception):
-    """Django's secret key is another one than when the password was registered."""
+    """Django's secret key has changed since the password was stored."""
 
 
 def encrypted(password: str) -> str:
@@ -19,7 +19,7 @@ def encrypted(password: str) -> str:
 
 
 def decrypted(text: str) -> str:
-    """The password; Unreadable if it was encrypted with another key."""
+    """Raises Unreadable if the password was encrypted with another key."""
     try:
         return _cipher().decrypt(text.encode()).decode()
     except InvalidToken as error:

@@ -1,12 +1,11 @@
-"""How each process learns of registrations: it reads the rows, and puts them into Django's `connections`.
+"""Loads the registered databases into Django's `connections`, where `billing` has the alias `registered.billing`.
 
-The alias of the database `billing` is `registered.billing`. Requests read the rows of the databases that they name, so
-a change counts at once. A thread reads all rows every EVERY_S, and has `txstore.atomic` settle what a process that died
-has left prepared.
+Each request reloads the databases that it names, so changes apply at once. A thread reloads all of them every EVERY_S,
+and lets `txstore.atomic` resolve the prepared transactions of dead processes.
 
-*Invariants*: Django's dictionary of settings is replaced and never changed in size, for other threads iterate over it.
-An alias has the same settings object for ever, which is updated in place: each thread that has used the alias keeps
-that object, and would else connect to the former database when a name is registered again.
+*Invariants*: Django's dictionary of settings is replaced and never resized, because other threads iterate over it. Each
+alias keeps one settings object, which is updated in place. Threads hold on to that object, and would otherwise connect
+to the old database when a name is registered again.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from txstore.databases.passwords import Unreadable, decrypted
 
 EVERY_S = 2.0
 CONNECT_S = 3
-# A server that is gone without a word is noticed after so long, even while a statement runs.
-LOST = {"keepalives_idle": 5, "keepalives_interval": 2, "keepalives_count": 3, "tcp_user_timeout": 10_000}
+# These options detect a server that has vanished silently, even while a statement runs.
+KEEPALIVE = {"keepalives_idle": 5, "keepalives_interval": 2, "keepalives_count": 3, "tcp_user_timeout": 10_000}
 
 logger = logging.getLogger(__name__)
 _lock = threading.Lock()
-_settings_of: dict[str, dict[str, object]] = {}  # by alias, also of registrations that were deleted
+_settings_of: dict[str, dict[str, object]] = {}  # by alias, including deleted registrations
 
 
 def alias_of(name: str) -> str:
@@ -40,7 +39,7 @@ def alias_of(name: str) -> str:
 
 
 def usable(user: AbstractUser, names: Collection[str]) -> set[str]:
-    """The registered databases among these names that the user may use. This process can connect to them now."""
+    """Returns the registered databases among `names` that the user may use, and loads their settings."""
     rows = Database.objects.filter(name__in=names)
     if not user.is_superuser:
         rows = rows.filter(Q(users=user.pk) | Q(groups__user=user.pk)).distinct()
@@ -51,8 +50,8 @@ def usable(user: AbstractUser, names: Collection[str]) -> set[str]:
 
 
 def refresh() -> list[str]:
-    """The names of all registered databases. This process can connect to them now, and to no others any more."""
-    with _lock:  # before the rows are read, so that what a request has put since is not taken for gone
+    """Loads all registered databases, unloads deleted ones, and returns the names."""
+    with _lock:  # lock before reading, or a database that a request loads meanwhile would seem deleted
         rows = list(Database.objects.all())
         _put(rows, are_all=True)
     if rows:
@@ -61,7 +60,7 @@ def refresh() -> list[str]:
 
 
 def start() -> None:
-    """Keep refreshing, for as long as this process runs."""
+    """Starts a thread that refreshes the registrations until the process exits."""
     threading.Thread(target=_run, name="registered databases", daemon=True).start()
 
 
@@ -92,13 +91,13 @@ def _put(rows: Iterable[Database], are_all: bool = False) -> None:
 
 
 def _settings(row: Database) -> dict[str, object]:
-    """The registration as an entry of Django's DATABASES, with all defaults."""
+    """Converts a registration to an entry of Django's DATABASES, with all defaults."""
     try:
         password = decrypted(row.password_encrypted) if row.password_encrypted else ""
     except Unreadable:
         logger.warning("the password of the database %s cannot be decrypted: enter it again in the admin", row.name)
         password = ""
-    options = {"connect_timeout": CONNECT_S, "sslmode": row.sslmode, "application_name": "txstore", **LOST}
+    options = {"connect_timeout": CONNECT_S, "sslmode": row.sslmode, "application_name": "txstore", **KEEPALIVE}
     address = {"HOST": row.host, "PORT": str(row.port), "NAME": row.database, "USER": row.user, "PASSWORD": password}
     database = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": options, **address}
     return connections.configure_settings({"default": {}, "registered": database})["registered"]

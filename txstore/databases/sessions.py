@@ -1,10 +1,8 @@
-"""Sessions of requests at registered databases: each request has new ones, and closes them at its end.
+"""Opens new sessions for each request, because a statement may leave settings, temporary tables or locks behind.
 
-A statement of a user may leave settings, temporary tables or locks behind in its session, so none is used twice.
-
-*Invariants*: this process has at most MOST sessions of requests at one database, which is more than one user has
-threads (txstore/web/limits.py); a statement whose caller has hung up ends within seconds, too. While a database cannot
-be reached, one request in RETRY_S waits for it, and the others are told so at once.
+*Invariants*: requests in this process have at most MOST sessions per database, which is more than one user's threads
+(txstore/web/limits.py). A statement ends within seconds after its caller disconnects. While a database is unreachable,
+one request per RETRY_S tries to connect, and the others fail at once.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from txstore.databases.registry import alias_of
 
 MOST = 24
 WAIT_S, RETRY_S = 2.0, 2.0
-NOTICES = "SET client_connection_check_interval = '2s'"  # that its client has gone, while a statement runs
+CHECK_CLIENT = "SET client_connection_check_interval = '2s'"  # lets a running statement notice a disconnect
 
 logger = logging.getLogger(__name__)
 _places: defaultdict[str, threading.BoundedSemaphore] = defaultdict(partial(threading.BoundedSemaphore, MOST))
@@ -33,9 +31,9 @@ _silent_until: dict[str, float] = {}
 
 @contextmanager
 def opened(names: Sequence[str]) -> Iterator[None]:
-    """A session at each of these databases, for this thread. Unavailable, naming the database, if one has none."""
+    """Opens this thread's session at each database. Raises Unavailable with the name of one that fails."""
     with ExitStack() as sessions:
-        for name in sorted(names):  # so that requests never wait for each other's places
+        for name in sorted(names):  # a fixed order prevents deadlocks between the semaphores
             if not _places[name].acquire(timeout=WAIT_S):
                 words = f"the database {name} serves {MOST} requests of this web server already; nothing happened"
                 raise Unavailable(words, sqlstate="53300", detail={"database": name})
@@ -46,7 +44,7 @@ def opened(names: Sequence[str]) -> Iterator[None]:
 
 
 def _connect(name: str) -> None:
-    """The log says why it fails. The caller is told neither the address nor the user."""
+    """Logs the reason for a failure, because the caller must learn neither the address nor the user."""
     words = f"the database {name} cannot be reached; nothing happened. The server's log says why"
     unreachable = Unavailable(words, sqlstate="08001", detail={"database": name})
     if time.monotonic() < _silent_until.get(name, 0.0):
@@ -63,4 +61,4 @@ def _connect(name: str) -> None:
         raise unreachable from error
     _silent_until.pop(name, None)
     with suppress(Error), connections[alias_of(name)].cursor() as cursor:
-        cursor.execute(NOTICES)
+        cursor.execute(CHECK_CLIENT)

@@ -1,11 +1,9 @@
-"""What the store does in a transaction over registered databases: the statements for its own tables, and the decision.
+"""Runs the store's share of a transaction over registered databases: its own statements, and the decision.
 
-All of it is one request of the user, so the user's rights hold, and what it begins belongs to the user. Only the
-decision is the program's own.
+Both go into one request that belongs to the user and has the user's permissions. Only the decision runs as the program.
 
-Under an `Idempotency-Key` two statements are added. One has the digest of what the databases run, so that another
-request under the same key is refused. The other one has the results of the databases, which the store then keeps with
-its own for a repeat.
+An `Idempotency-Key` adds two statements. One contains a digest of the databases' statements, so that a different
+request with the same key is refused. The other contains their results, so that the store keeps them for a repeat.
 """
 
 from __future__ import annotations
@@ -26,16 +24,16 @@ from nodes.requests import COMMITTED, Reply, Request, Statement
 from txstore.atomic.decisions import Insert
 
 TEXT = "SELECT CAST($1 AS TEXT)"
-KEPT_BYTES = 24 << 10  # the store keeps 32 KiB for a repeat, with its own results
-REFUSED = Statement("a repeat runs nothing", of_program=True)  # a node that refuses a request looks for its key first
+KEPT_BYTES = 24 << 10  # the store keeps 32 KiB for a repeat, including its own results
+REFUSED = Statement("a repeat runs nothing", of_program=True)  # a node looks up the key before it refuses a request
 
 Results = dict[int, Any]
-"""In JSON, by the number of the statement."""
+"""Maps a statement's number to its result in JSON."""
 
 
 class Share:
-    """`own`: the request for txstore's tables, whose statements have the numbers `places` in the whole one. `foreign`:
-    what the databases run. `client` asks for the user. `left_s`: how much time there is."""
+    """`own` has the statements for txstore's tables, and `places` their numbers in the whole request. `foreign` has the
+    databases' statements. `client` acts on behalf of the user, and `left_s` returns the remaining time."""
 
     def __init__(
         self, client: Cluster, user: int, own: Request, places: Sequence[int], foreign: Any, left_s: Callable[[], float]
@@ -52,22 +50,22 @@ class Share:
 
     @property
     def key(self) -> str:
-        """The name by which recovery, which asks as the program itself, can fence it."""
+        """Returns the key by which recovery, which acts as the program, can fence the request."""
         return str(UUID(bytes=ids.kept_key(self._named, self._user)))
 
     def commit(self, key: str, decision: Insert | None) -> str:
-        """The protocol in txstore/atomic/coordinator.py says what this returns."""
+        """Implements the protocol in txstore/atomic/coordinator.py, which describes the result."""
         statements = [] if decision is None else [Statement(*decision, of_program=True)]
         self.reply = self._submit(self._named if key else self._own.key, statements)
         return "" if self.reply.repeated else self.reply.id
 
     def forget(self) -> None:
-        """Nothing is begun before the commit. Recovery may have fenced the name that was made up."""
+        """Picks a new key, because recovery may have fenced a generated one. There is nothing to roll back."""
         self._named = self._own.key or str(uuid4())
 
     def repeated(self) -> bool:
-        """Has an earlier request under the key been committed? Then `reply` and `results` are those of it. KeyReused if
-        it was another request, TransactionAborted if the key is fenced."""
+        """Returns whether an earlier request with this key committed, and if so loads its `reply` and `results`. Raises
+        KeyReused if that request was different, and TransactionAborted if the key is fenced."""
         if not self._own.key:
             return False
         try:
@@ -78,7 +76,7 @@ class Share:
         return True
 
     def in_order(self) -> list[Any]:
-        """The results of all statements; none if an earlier request had them and they are lost."""
+        """Returns the results of all statements, or none if this is a repeat whose results were not kept."""
         return [] if self.reply.results_lost else [result for _, result in sorted(self.results.items())]
 
     def _submit(self, key: str, added: list[Statement]) -> Reply:
@@ -89,7 +87,7 @@ class Share:
             key=key,
             timeout_ms=max(1, int(self._left_s() * 1000)),
         )
-        if self._own.key:  # else the client concludes it from the statements, and a repeat has others
+        if self._own.key:  # the client would infer it from the statements, which differ in a repeat
             request.read_only = bool(self._own.read_only)
         try:
             reply = self._client.submit(request)
@@ -101,14 +99,14 @@ class Share:
         return reply
 
     def _kept_for_a_repeat(self) -> list[Statement]:
-        # As texts: a database may give JSON that cannot be decoded here, such as half a surrogate pair.
+        # Results stay encoded, because a database may return JSON that we cannot decode, such as half a surrogate pair.
         texts = [(place, msgspec.json.encode(result).decode()) for place, result in sorted(self.results.items())]
         text = msgspec.json.encode(texts).decode()
-        told = text if len(text) <= KEPT_BYTES else ""
-        return [Statement(TEXT, [self._digest]), Statement(TEXT, [told], of_program=True)]
+        kept = text if len(text) <= KEPT_BYTES else ""
+        return [Statement(TEXT, [self._digest]), Statement(TEXT, [kept], of_program=True)]
 
     def _take(self, reply: Reply, before: int) -> None:
-        """Keep the results of the store, and those of the databases if an earlier request had them."""
+        """Keeps the store's results, and for a repeat also those of the databases."""
         if reply.repeated and not reply.results_lost:
             (((text,),),) = (reply.results[1].rows,)
             reply.results_lost = not text

@@ -1,15 +1,11 @@
-"""A one-shot transaction over registered databases and txstore's own tables.
+"""Runs a one-shot transaction over registered databases and txstore's own tables.
 
-    step                                                           who has it
-    1. an earlier request under the same key is looked for         share.py
-    2. the databases run their statements, in their order          commands.py
-    3. each is prepared, the store decides, each commits           txstore/atomic/coordinator.py
-       with it the store runs the statements for its own tables    share.py
+1. It looks for an earlier request with the same key (share.py).
+2. The databases run their statements in order (commands.py).
+3. They prepare, the store runs its own statements and decides, and they commit (txstore/atomic/coordinator.py).
 
-What was lost to others, in a database or in the store, is run again while the time lasts.
-
-*Invariants*: nothing is prepared before every database has run its statements and has given the numbers of rows that
-were expected. The end of the time is kept for step 3.
+A conflict in a database or in the store is retried until the timeout. *Invariant*: no database prepares before all have
+run their statements with the expected row counts.
 """
 
 from __future__ import annotations
@@ -34,13 +30,13 @@ from txstore.databases.share import Share
 from txstore.tracing import databases as tracing
 from txstore.transactional import Scope
 
-RESERVE_S, RESERVE_SHARE = 1.0, 0.2  # of the time, for step 3
+RESERVE_S, RESERVE_SHARE = 1.0, 0.2  # the part of the timeout that is reserved for step 3
 PAUSE_S, MOST_PAUSE_S = 0.01, 0.5
 
 
 def transact(user: AbstractUser, wanted: Request, databases: Sequence[str]) -> Share:
-    """Run the request. `databases` names the database of each statement, "" for txstore's own tables. The share that is
-    returned has the reply and the results."""
+    """Runs the request, and returns a Share with the reply and the results. `databases` names the database of each
+    statement, with "" for txstore's own tables."""
     names = sorted({name for name in databases if name})
     usable = registry.usable(user, names)
     for number, name in enumerate(databases):
@@ -63,7 +59,9 @@ class _Transaction:
         own = [number for number, name in enumerate(databases) if not name]
         request = replace(wanted, statements=[wanted.statements[number] for number in own])
         foreign = [(name, number, *msgspec.structs.astuple(wanted.statements[number])) for number, name in self._steps]
-        self._share = Share(store.on_behalf_of(user), user.pk, request, own, foreign, self._left_s)
+        self._share = Share(
+            store.on_behalf_of(user), user.pk, own=request, places=own, foreign=foreign, left_s=self._left_s
+        )
 
     def _left_s(self) -> float:
         return self._until - time.monotonic()
@@ -107,7 +105,7 @@ class _Transaction:
             raise
         except Error as error:
             name = self._asked if not self._has_run or len(self._names) == 1 else ""
-            raise errors.told(error, name, self._has_run and not self._share.takes_part) from error
+            raise errors.translate(error, name, self._has_run and not self._share.takes_part) from error
 
     def _run_statement(self, number: int, name: str) -> None:
         statement, left_s = self._wanted.statements[number], self._left_s() - self._reserve_s
@@ -119,7 +117,7 @@ class _Transaction:
             with tracing.statement(name, statement.sql) as sql:
                 found = commands.run(registry.alias_of(name), sql, statement.params, left_s)
         except Error as error:
-            refusal = errors.told(error, name, may_have_happened=False)
+            refusal = errors.translate(error, name, may_have_happened=False)
             refusal.info.statement = number
             raise refusal from error
         except StoreError as error:

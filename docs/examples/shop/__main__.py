@@ -1,4 +1,4 @@
-"""A morning in the shop: `python -m docs.examples.shop`, while `make up` runs."""
+"""Plays a morning in the shop. Run `python -m docs.examples.shop` while `make up` is running."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def give_back(order: int) -> None:
 
 
 def race(cluster: Cluster) -> None:
-    """Both want the last teapot at the same moment."""
+    """Lets both customers order the last teapot at the same moment."""
 
     def buy(customer: int) -> bool:
         try:
@@ -58,11 +58,11 @@ def race(cluster: Cluster) -> None:
 
     with ThreadPoolExecutor(2) as threads:
         got = list(threads.map(buy, (ANN, BOB)))
-    print(f"the last teapot was wanted by two and went to {got.count(True)}")
+    print(f"two customers wanted the last teapot, and {got.count(True)} got it")
 
 
 def books_agree(cluster: Cluster) -> bool:
-    """On one snapshot: what was paid, what was ordered, and what the customers and the shelves lost."""
+    """Checks on one snapshot that payments and orders match the spent credit and the missing stock."""
     orders, payments, credit, stock, pieces = (
         int(result.rows[0][0])  # PostgreSQL's sum of a BIGINT is a NUMERIC, which comes as text
         for result in cluster.execute_many(

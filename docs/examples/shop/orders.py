@@ -1,7 +1,6 @@
-"""The orders of a shop: stock, order and payment change together, or not at all.
+"""Places the orders of a shop. Stock, order and payment change together or not at all.
 
-Functions over a client, as a Django service module would have them: the views call these, and nothing else writes to
-these tables. Amounts are in cents.
+This is a typical Django service module: views call these functions instead of using the tables. Amounts are in cents.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ TABLES = (
     " CHECK (stock >= 0))",
     "shop_customers (id INT PRIMARY KEY, name TEXT NOT NULL, credit BIGINT NOT NULL, CHECK (credit >= 0))",
     "shop_orders (id BIGINT PRIMARY KEY, customer INT NOT NULL, total BIGINT NOT NULL)",
-    # Sharded by the order, so that the lines of one order lie together.
+    # Sharding by order keeps the lines of one order on one shard.
     "shop_lines (order_id BIGINT, product INT, pieces INT NOT NULL, price BIGINT NOT NULL,"
     " PRIMARY KEY (order_id, product)) SHARD BY (order_id)",
     "shop_payments (order_id BIGINT PRIMARY KEY, customer INT NOT NULL, amount BIGINT NOT NULL)",
@@ -29,7 +28,7 @@ class CannotOrder(Exception):
 
 @dataclass(frozen=True)
 class Order:
-    """A placed order; `lines` is product -> pieces, `total` in cents."""
+    """`lines` maps each product to its number of pieces, and `total` is in cents."""
 
     id: int
     customer: int
@@ -38,16 +37,14 @@ class Order:
 
 
 def create_tables(cluster: Cluster) -> None:
-    """May be repeated."""
     for table in TABLES:
         cluster.execute(f"CREATE TABLE IF NOT EXISTS {table}")
 
 
 def place_order(cluster: Cluster, id: int, customer: int, lines: dict[int, int]) -> Order:
-    """Place an order of `lines` (product -> pieces). CannotOrder says why it was not placed.
+    """Places an order of `lines` (product -> pieces), or raises CannotOrder with the reason.
 
-    May be called again with the same id, whatever happened the first time: the order is placed once, as it was first
-    asked for.
+    It is always safe to retry with the same id. The order is placed only once, with the lines of the first call.
     """
     prices = prices_of(cluster, list(lines))
     total = sum(prices[product] * pieces for product, pieces in lines.items())
@@ -65,10 +62,10 @@ def place_order(cluster: Cluster, id: int, customer: int, lines: dict[int, int])
           for product, pieces in lines.items()),
     ]  # fmt: skip
     try:
-        # Every statement has to change exactly one row, wherever the rows lie: otherwise nothing happens.
+        # Unless every statement changes exactly one row, the transaction aborts on all shards.
         cluster.execute_many([*take, pay, *record], expect_rows=1)
     except (ExpectationFailed, ConstraintViolation, OutcomeUnknown) as error:
-        # It may have been placed by an earlier call, or by this one, whose answer was lost: the tables know.
+        # An earlier call may have placed the order, or this one did and its reply was lost.
         placed = find_order(cluster, id)
         if placed is not None:
             return placed
@@ -79,7 +76,7 @@ def place_order(cluster: Cluster, id: int, customer: int, lines: dict[int, int])
 
 
 def find_order(cluster: Cluster, id: int) -> Order | None:
-    """The order with its lines, on one snapshot."""
+    """Reads the order and its lines on one snapshot."""
     reply = cluster.execute_many(
         [
             ("SELECT customer, total FROM shop_orders WHERE id = $1", [id]),
@@ -94,7 +91,7 @@ def find_order(cluster: Cluster, id: int) -> Order | None:
 
 
 def prices_of(cluster: Cluster, products: list[int]) -> dict[int, int]:
-    """product -> price; CannotOrder for one that does not exist."""
+    """Returns the price of each product. Raises CannotOrder if one does not exist."""
     reply = cluster.execute_many([("SELECT id, price FROM shop_products WHERE id = $1", [id]) for id in products])
     prices = {id: price for result in reply.results for id, price in result.rows}
     if missing := set(products) - set(prices):
@@ -103,11 +100,11 @@ def prices_of(cluster: Cluster, products: list[int]) -> dict[int, int]:
 
 
 def _refusal(cluster: Cluster, lines: dict[int, int], prices: dict[int, int], statement: int) -> CannotOrder:
-    """Why that statement did not find its row as it must be."""
+    """Explains why this statement changed no row."""
     if statement >= len(lines):
         return CannotOrder("the customer does not have enough credit")
     product = list(lines)[statement]
     name, price, stock = cluster.query("SELECT name, price, stock FROM shop_products WHERE id = $1", [product])[0]
     if price != prices[product]:
         return CannotOrder(f"the price of the {name} has changed: look at it again")
-    return CannotOrder(f"of the {name} {lines[product]} were wanted, {stock} are in stock")
+    return CannotOrder(f"the order needs {lines[product]} x {name}, but the stock is {stock}")

@@ -1,7 +1,7 @@
-"""What comes back to the shop: the order is looked at first, and then undone, in one interactive transaction.
+"""Handles returns. One interactive transaction reads the order and then undoes it.
 
-Service functions of a Django project (`txstore/transactional.py`). Each is a transaction by itself, and part of its
-caller's where that has one: a view may call `refund` alone, and `take_back` calls it too.
+Each function runs in its own transaction or joins its caller's (`txstore/transactional.py`). A view may call `refund`
+alone, and `take_back` calls it too.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ class CannotTakeBack(Exception):
 
 @transactional
 def take_back(order: int) -> int:
-    """Put the pieces of an order back, pay the money back, and forget the order; gives the cents that were paid back.
+    """Restocks, refunds and deletes an order. Returns the refund in cents.
 
-    It may be run more than once, so it does nothing else: what lost to another transaction is undone as a whole."""
+    It has no other side effects, because it is rolled back and run again if it loses a conflict.
+    """
     txn = current()
     paid = txn.query("SELECT customer, amount FROM shop_payments WHERE order_id = $1", [order])
     if not paid:
@@ -34,6 +35,6 @@ def take_back(order: int) -> int:
 
 @transactional
 def refund(customer: int, amount: int) -> None:
-    """Give a customer `amount` cents back."""
+    """Gives `amount` cents back to a customer."""
     pay = "UPDATE shop_customers SET credit = credit + $1 WHERE id = $2"
     current().execute(pay, [amount, customer], expect_rows=1)

@@ -1,4 +1,4 @@
-"""A day of a phone company: `python -m docs.examples.telecom`, while `make up` runs."""
+"""Plays a day at a phone company. Run `python -m docs.examples.telecom` while `make up` is running."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ async def begin(cluster: Cluster) -> None:
     await cluster.execute(f"INSERT INTO telecom_vouchers (code, amount) VALUES {vouchers}")
 
 
-async def surely(call: Callable[[], Awaitable[Result]]) -> Result:
-    """Every call here is safe to repeat, so one whose outcome nobody could tell is repeated."""
+async def until_known(call: Callable[[], Awaitable[Result]]) -> Result:
+    """Retries a call while its outcome is unknown. All calls in this example are safe to retry."""
     while True:
         try:
             return await call()
@@ -42,20 +42,20 @@ async def surely(call: Callable[[], Awaitable[Result]]) -> Result:
             continue
 
 
-async def tell(words: str, call: Callable[[], Awaitable[int | str]]) -> None:
+async def show(words: str, call: Callable[[], Awaitable[int | str]]) -> None:
     try:
-        print(f"{words}: {await surely(call)}")
+        print(f"{words}: {await until_known(call)}")
     except Refused as error:
         print(f"{words}: refused, {error}")
 
 
 async def attempt(call: Callable[[], Awaitable[int | str]]) -> None:
     with suppress(Refused):
-        await surely(call)
+        await until_known(call)
 
 
 async def rush(cluster: Cluster) -> None:
-    """Top-ups and portings of one number, all at once: twenty vouchers, each sent twice, and three operators."""
+    """Runs forty top-ups (twenty vouchers, each sent twice) and three portings of one number at once."""
     top_ups = [partial(top_up, cluster, BOB, f"V{number}") for number in range(11, 31) for _ in range(2)]
     portings = [partial(port, cluster, f"bob to {operator}", BOB, operator) for operator in (RED, GREEN, BLUE)]
     await asyncio.gather(*map(attempt, top_ups), *map(attempt, portings))
@@ -63,8 +63,8 @@ async def rush(cluster: Cluster) -> None:
 
 
 async def books_agree(cluster: Cluster) -> bool:
-    """On one snapshot: each operator has the numbers that it says, nobody is owed what nobody owes, and all money
-    comes from vouchers."""
+    """Checks on one snapshot that the operators' counts are right, their debts add up to zero, and all new money comes
+    from vouchers."""
     reply = await cluster.execute_many(
         [
             ("SELECT name, numbers FROM telecom_operators", []),
@@ -83,14 +83,14 @@ async def main() -> None:
     addresses, secret = addresses_and_secret()
     async with Cluster.connect(addresses, secret=secret) as cluster:
         await begin(cluster)
-        await tell("Ann tops up with V1", partial(top_up, cluster, ANN, "V1"))
-        await tell("the same again, as after a lost answer", partial(top_up, cluster, ANN, "V1"))
-        await tell("Bob tops up with V1", partial(top_up, cluster, BOB, "V1"))
-        await tell("Bob tops up with V99", partial(top_up, cluster, BOB, "V99"))
-        await tell("Ann's number goes to Red, away from", partial(port, cluster, "ann to Red", ANN, RED))
-        await tell("the same again", partial(port, cluster, "ann to Red", ANN, RED))
-        await tell("Ann's number goes to Red under another id", partial(port, cluster, "ann to Red 2", ANN, RED))
-        await tell("Ann's number goes to Grey", partial(port, cluster, "ann to Grey", ANN, "Grey"))
+        await show("Ann tops up with V1", partial(top_up, cluster, ANN, "V1"))
+        await show("the same again, as after a lost answer", partial(top_up, cluster, ANN, "V1"))
+        await show("Bob tops up with V1", partial(top_up, cluster, BOB, "V1"))
+        await show("Bob tops up with V99", partial(top_up, cluster, BOB, "V99"))
+        await show("Ann's number goes to Red, away from", partial(port, cluster, "ann to Red", ANN, RED))
+        await show("the same again", partial(port, cluster, "ann to Red", ANN, RED))
+        await show("Ann's number goes to Red under another id", partial(port, cluster, "ann to Red 2", ANN, RED))
+        await show("Ann's number goes to Grey", partial(port, cluster, "ann to Grey", ANN, "Grey"))
         await rush(cluster)
         print(f"books agree: {await books_agree(cluster)}")
 

@@ -1,6 +1,6 @@
-"""A phone company's two delicate moves: a top-up by voucher, and a number that goes to another operator.
+"""Tops up phone numbers with vouchers, and ports them to other operators.
 
-Functions over the awaited client, for a service on asyncio. Amounts are in cents.
+These functions use the asyncio client. Amounts are in cents.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ TABLES = (
 
 
 class Refused(Exception):
-    """It was not done, and nothing changed."""
+    """The operation was refused, and nothing changed."""
 
 
 async def create_tables(cluster: Cluster) -> None:
-    """May be repeated."""
     for table in TABLES:
         await cluster.execute(f"CREATE TABLE IF NOT EXISTS {table}")
 
 
 async def top_up(cluster: Cluster, number: int, code: str) -> int:
-    """Use up a voucher for a number; the new balance. Refused if there is no such voucher or number, or somebody else
-    has used it. May be called again with the same number and code: the voucher counts once."""
+    """Redeems a voucher and returns the new balance. It is safe to retry with the same number and code.
+
+    Raises Refused if the voucher or the number does not exist, or if the voucher was used for another number.
+    """
     found = await cluster.query("SELECT amount FROM telecom_vouchers WHERE code = $1", [code])
     if not found:
         raise Refused(f"there is no voucher {code}")
@@ -51,26 +52,28 @@ async def top_up(cluster: Cluster, number: int, code: str) -> int:
 
 
 async def port(cluster: Cluster, id: str, number: int, recipient: str) -> str:
-    """Move a number, with its balance, to another operator; gives the operator that it left, which then owes the
-    recipient the balance. Refused if the number or the recipient is unknown, or the number is the recipient's already.
-    May be called again with the same id: the number moves once."""
+    """Moves a number and its balance to `recipient`. Returns the old operator, which now owes it that balance.
+
+    Raises Refused if the number or the recipient is unknown, or if the recipient already has the number. It is safe to
+    retry with the same id.
+    """
     while True:
         donor, balance = await _owner_of(cluster, number)
         if donor == recipient:
-            return await _ported_before(cluster, id, Refused(f"{number} is {recipient}'s already"))
+            return await _ported_before(cluster, id, Refused(f"{number} already belongs to {recipient}"))
         try:
             await cluster.execute_many(_moves(id, number, donor, recipient, balance), expect_rows=1)
             return donor
         except ExpectationFailed as error:
             if error.info.statement > 0:
                 raise Refused(f"there is no operator {recipient}") from error
-            # Since it was read, the number was topped up or ported by somebody else: read again.
+            # Another transaction has topped up or ported the number since we read it, so read again.
         except (ConstraintViolation, OutcomeUnknown) as error:
             return await _ported_before(cluster, id, error)
 
 
 def _moves(id: str, number: int, donor: str, recipient: str, balance: int) -> list[tuple[str, list[int | str]]]:
-    """The first statement holds only for the number as it was read."""
+    """Returns the statements of a porting. The first one matches only if the number is unchanged."""
     return [
         (
             "UPDATE telecom_numbers SET operator = $1 WHERE number = $2 AND operator = $3 AND balance = $4",
@@ -98,7 +101,7 @@ async def _owner_of(cluster: Cluster, number: int) -> tuple[str, int]:
 
 
 async def _topped_up_before(cluster: Cluster, number: int, code: str, error: Exception) -> int:
-    """The balance, if the voucher was used for this number; what else there is to say if not."""
+    """Returns the balance if the voucher was used for this number. Otherwise it raises the fitting error."""
     used_by = (await cluster.query("SELECT used_by FROM telecom_vouchers WHERE code = $1", [code]))[0][0]
     if used_by == number:
         return await balance_of(cluster, number)
@@ -110,7 +113,7 @@ async def _topped_up_before(cluster: Cluster, number: int, code: str, error: Exc
 
 
 async def _ported_before(cluster: Cluster, id: str, error: Exception) -> str:
-    """The donor, if a porting with this id was done; the error if not."""
+    """Returns the old operator if a porting with this id exists. Otherwise it raises `error`."""
     found = await cluster.query("SELECT donor FROM telecom_portings WHERE id = $1", [id])
     if not found:
         raise error

@@ -21,12 +21,13 @@ class Migration(migrations.Migration):
                 (
                     "name",
                     models.CharField(
-                        help_text='What requests call it: {"database": "billing", "sql": …}',
+                        help_text='Requests use this name: {"database": "billing", "sql": …}',
                         max_length=63,
                         unique=True,
                         validators=[
                             django.core.validators.RegexValidator(
-                                "^[a-z][a-z0-9_-]{0,62}$", "A letter, then letters, digits, _ or -, all in lower case."
+                                "^[a-z][a-z0-9_-]{0,62}$",
+                                "Start with a letter; use only lowercase letters, digits, _ and -.",
                             )
                         ],
                     ),
@@ -43,7 +44,7 @@ class Migration(migrations.Migration):
                     ),
                 ),
                 ("database", models.CharField(help_text="Its name on the server.", max_length=63)),
-                ("user", models.CharField(help_text="Whose rights on the server all requests have.", max_length=63)),
+                ("user", models.CharField(help_text="All requests run as this PostgreSQL user.", max_length=63)),
                 ("password_encrypted", models.TextField(blank=True, editable=False)),
                 (
                     "sslmode",
@@ -61,10 +62,17 @@ class Migration(migrations.Migration):
                         verbose_name="SSL mode",
                     ),
                 ),
-                ("groups", models.ManyToManyField(blank=True, help_text="Their users may use it.", to="auth.group")),
+                (
+                    "groups",
+                    models.ManyToManyField(
+                        blank=True, help_text="Members of these groups may use it.", to="auth.group"
+                    ),
+                ),
                 (
                     "users",
-                    models.ManyToManyField(blank=True, help_text="They may use it.", to=settings.AUTH_USER_MODEL),
+                    models.ManyToManyField(
+                        blank=True, help_text="These users may use it.", to=settings.AUTH_USER_MODEL
+                    ),
                 ),
             ],
             options={
