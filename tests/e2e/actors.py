@@ -1,10 +1,9 @@
-"""Sessions that run a schedule on a real cluster, each in a thread of its own, through the client or over REST.
+"""Runs a schedule on a real cluster, with one thread per session, through the client or over REST.
 
-The steps are begun in the schedule's order. The next one is begun when every session has its answer or waits for a
-lock, as a shard tells it (`Cluster.trace`): a session that waits is so seen to be blocked, and what it is to do next
-stands in line behind it.
+Steps start in the schedule's order. The next one starts when every session has its answer or, according to
+`Cluster.trace`, waits for a lock. A blocked session queues its later steps.
 
-*Invariant*: nothing is judged here; a session whose transaction was ended does nothing more.
+*Invariant*: this module judges nothing. A session whose transaction has ended does nothing more.
 """
 
 from __future__ import annotations
@@ -35,15 +34,15 @@ from tests.e2e.schedules import FINAL, Answer, Run, Schedule
 
 PATIENCE_S = 30.0
 PATIENCE_MS = 30_000
-ADMIN = 1  # the number of the first user that Django's database has
-LOSSES = (Conflict, TransactionAborted, Unavailable, OutcomeUnknown)  # anything else is no end of a transaction
+ADMIN = 1  # the id of the first user in Django's database
+LOSSES = (Conflict, TransactionAborted, Unavailable, OutcomeUnknown)  # other errors do not end a transaction
 
 
 class Session(Protocol):
-    """One interactive transaction. Everything may raise StoreError."""
+    """Runs one interactive transaction. Every method may raise StoreError."""
 
     def begin(self, age: str) -> str:
-        """Its id. `age`: of whom it takes the place, "" for nobody's."""
+        """Returns the transaction's id. `age` is inherited from an earlier transaction, or ""."""
 
     def run(self, sql: str) -> Answer: ...
     def commit(self) -> None: ...
@@ -98,7 +97,7 @@ class ByRest:
 
 
 class Actor:
-    """A session in its thread; `lost`: what ended its transaction, or left its end unknown."""
+    """Runs a session in a thread. `lost` is the error that ended its transaction or left the outcome unknown."""
 
     def __init__(self, session: Session, observer: Cluster) -> None:
         self.session = session
@@ -146,14 +145,14 @@ class Actor:
 
     @property
     def is_blocked(self) -> bool:
-        """Does it wait for a lock at some shard, as that shard's last word about it says?"""
+        """Returns whether its latest step at any shard is a lock wait."""
         if not self.id:
             return False
         last = {(step.node, step.group): step.step for step in self.observer.trace(self.id).steps if step.group}
         return steps.WAITS in last.values()
 
     def leave(self) -> None:
-        """Whatever it still holds is let go; raises what went wrong in its thread."""
+        """Rolls back an open transaction, and raises any error from the thread."""
         for asked in self._asked:
             asked.result(PATIENCE_S)
         if self.id and not self.is_over:
@@ -163,7 +162,7 @@ class Actor:
 
 
 class Played(NamedTuple):
-    """`blocked`: the places of steps that were seen to wait for a lock; `lost`: what ended whom."""
+    """`blocked` has the indexes of the steps that waited for a lock, and `lost` the error that ended each session."""
 
     run: Run
     blocked: list[int]
@@ -171,7 +170,7 @@ class Played(NamedTuple):
 
 
 def ages(observer: Cluster, secret: bytes, count: int) -> list[str]:
-    """The oldest first, as the errors of lost transactions of the user admin would tell them."""
+    """Returns ages of the user admin, oldest first, in the form in which errors carry them."""
     admin, found = observer.on_behalf_of(ADMIN), []
     for _ in range(count):
         txn = admin.transaction()
@@ -188,7 +187,7 @@ def play(
     observer: Cluster,
     secret: bytes,
 ) -> Played:
-    """Run it, on rows that `setup` makes; who stands first in `seniority` is the oldest and wounds the others."""
+    """Runs the schedule on the rows that `setup` creates. The first session in `seniority` is the oldest."""
     observer.execute_many([(sql, []) for sql in ("delete from test", *setup)], timeout=PATIENCE_S)
     age = dict(zip(seniority, ages(observer, secret, len(seniority)), strict=True))
     actors = {name: Actor(session(name), observer) for name in schedule.sessions}
@@ -212,7 +211,7 @@ def play(
 
 
 def settle(actors: dict[str, Actor]) -> list[str]:
-    """Who waits for a lock, when all others have their answers."""
+    """Waits until every session is answered or blocked, and returns the blocked ones."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         waiting = [name for name, actor in actors.items() if not actor.is_answered and actor.is_blocked]

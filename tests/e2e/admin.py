@@ -1,4 +1,4 @@
-"""A person at Django's admin: logs in, looks at pages, sends forms."""
+"""Uses Django's admin over plain HTTP: logs in, gets pages and submits forms."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PATIENCE_S = 30.0
 
 
 class AdminDoor:
-    """One browser's worth of cookies at the web server on `address` (host:port)."""
+    """Keeps one browser's cookies for the web server at `address` (host:port)."""
 
     def __init__(self, address: str) -> None:
         self.url = f"http://{address}"
@@ -21,16 +21,16 @@ class AdminDoor:
         self._opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor(self._cookies))
 
     def cookie(self) -> str:
-        """The header that a browser sends."""
+        """Returns the value of the Cookie header."""
         return "; ".join(f"{each.name}={each.value}" for each in self._cookies)
 
     def get(self, path: str) -> str:
-        """The page; urllib's HTTPError for one that is refused."""
+        """Returns the page, or raises urllib's HTTPError."""
         with self._opener.open(self.url + path, timeout=PATIENCE_S) as answer:
             return str(answer.read().decode())
 
     def post(self, path: str, fields: Mapping[str, Any]) -> str:
-        """Send the form at `path`; the page that it leads to."""
+        """Submits the form at `path` and returns the resulting page."""
         token = re.search(r'name="csrfmiddlewaretoken" value="([^"]+)"', self.get(path))
         assert token, f"{path} has no form"
         body = urllib.parse.urlencode({"csrfmiddlewaretoken": token[1], **fields}, doseq=True).encode()
@@ -40,4 +40,4 @@ class AdminDoor:
 
     def log_in(self, password: str) -> None:
         page = self.post("/admin/login/?next=/admin/", {"username": "admin", "password": password, "next": "/admin/"})
-        assert "/admin/logout/" in page, "the password was not taken"
+        assert "/admin/logout/" in page, "the password was not accepted"

@@ -1,7 +1,7 @@
-"""What a program does with `distributed_atomic`, and must find: `python -m tests.e2e.atomic_cases NAME JSON`.
+"""Defines the cases of test_atomic.py. Run one with `python -m tests.e2e.atomic_cases NAME JSON`.
 
-Each function is a case of test_atomic.py, in a process that has the settings of a project of its own. Its databases
-are `left` and `right`, and `bare`, whose server takes no prepared transactions.
+Each case runs in its own process, as a separate Django project. Its databases are `left`, `right`, and `bare`, whose
+server does not allow prepared transactions.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def move(id: str, amount: int = 1, aliases: tuple[str, ...] = DATABASES) -> None
 
 
 def seen(id: str) -> list[bool]:
-    """Is the move in each database, and in the store?"""
+    """Returns whether each database, and then the store, contains the move."""
     from django.db import connections
 
     from txstore.client import cluster
@@ -46,7 +46,7 @@ def seen(id: str) -> list[bool]:
 
 
 def refused(words: str, work: Callable[[], object]) -> None:
-    """It raises an error that says so."""
+    """Asserts that `work` raises an error that contains `words`."""
     with pytest.raises(Exception, match=re.escape(words)):
         work()
 
@@ -77,7 +77,7 @@ def all_take_part() -> None:
     assert told == [[True] * 3] * 2
 
 
-def the_trace_tells_what_the_databases_did() -> None:
+def the_trace_shows_what_the_databases_did() -> None:
     from txstore.atomic import distributed_atomic
     from txstore.client import cluster
     from txstore.transactional import current
@@ -128,7 +128,7 @@ def an_exception_undoes_all() -> None:
     assert seen("undone") == [False] * 3
 
 
-def an_inner_block_undoes_its_own() -> None:
+def an_inner_block_undoes_only_its_own_changes() -> None:
     from txstore.atomic import distributed_atomic
 
     def inner() -> None:
@@ -147,7 +147,7 @@ def an_inner_block_undoes_its_own() -> None:
 
 
 def an_inner_block_with_a_caught_error_is_undone_everywhere() -> None:
-    """As Django's `atomic` does it in one database, without an exception."""
+    """Like Django's `atomic` in one database, the block rolls back without raising."""
     from django.db import IntegrityError, connections, transaction
 
     from txstore.atomic import distributed_atomic
@@ -173,7 +173,7 @@ def one_database_is_not_prepared() -> None:
     assert seen("single") == [False, True, False]
 
 
-def what_cannot_be_committed_is_refused() -> None:
+def unsupported_uses_are_refused() -> None:
     from django.db import connections, transaction
 
     from txstore.atomic import distributed_atomic
@@ -207,7 +207,7 @@ def lock(alias: str, id: int) -> None:
 
 
 def a_deadlock_between_databases_ends() -> None:
-    """Each of two threads has what the other one wants. The younger one is run again."""
+    """Each thread holds the lock that the other needs. The younger transaction is retried."""
     from django.db import connections
 
     from txstore.atomic import distributed_atomic
@@ -238,7 +238,7 @@ def a_deadlock_between_databases_ends() -> None:
 
 
 def a_block_in_a_deadlock_raises() -> None:
-    """The older one goes on, though it is no distributed transaction in the second database."""
+    """The older transaction continues, and the younger block raises because it cannot be retried."""
     from django.db import connections, transaction
 
     from txstore.atomic import distributed_atomic
@@ -270,7 +270,7 @@ def a_block_in_a_deadlock_raises() -> None:
 
 
 def keep_moving(number: int, enough: threading.Event) -> None:
-    """Money, with an account of its own in each database."""
+    """Moves money between this thread's own accounts in both databases."""
     from django.db import connections
 
     from txstore.atomic import distributed_atomic
@@ -307,12 +307,12 @@ def a_snapshot_shows_each_move_in_all_databases_or_in_none() -> None:
         moving = [pool.submit(keep_moving, number, enough) for number in range(4)]
         try:
             snapshots = torn = 0
-            while snapshots < 20 or not torn:  # without a snapshot the sum changes, else this case could not fail
+            while snapshots < 20 or not torn:  # a plain read must see a torn sum, or this case could not fail
                 assert seen() == expected
                 snapshots += 1
                 torn += any(total() != expected for _ in range(20))
                 for ended in filter(Future.done, moving):
-                    ended.result()  # they go on until they are told; so this one has failed
+                    ended.result()  # a thread that ends before it is stopped has failed
         finally:
             enough.set()
         for done in moving:
@@ -344,10 +344,10 @@ def a_snapshot_only_reads() -> None:
 
 
 CASES = [
-    all_take_part, the_trace_tells_what_the_databases_did, one_database_and_the_store, the_store_alone,
-    an_exception_undoes_all, an_inner_block_undoes_its_own,
+    all_take_part, the_trace_shows_what_the_databases_did, one_database_and_the_store, the_store_alone,
+    an_exception_undoes_all, an_inner_block_undoes_only_its_own_changes,
     an_inner_block_with_a_caught_error_is_undone_everywhere, one_database_is_not_prepared,
-    what_cannot_be_committed_is_refused, a_deadlock_between_databases_ends, a_block_in_a_deadlock_raises,
+    unsupported_uses_are_refused, a_deadlock_between_databases_ends, a_block_in_a_deadlock_raises,
     a_snapshot_shows_each_move_in_all_databases_or_in_none, a_snapshot_only_reads,
     a_snapshot_takes_two_aliases_of_one_database,
 ]  # fmt: skip

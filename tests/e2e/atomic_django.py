@@ -1,8 +1,7 @@
-"""Django's own tests of transactions, with `distributed_atomic` where they use `atomic`: `python -m
-tests.e2e.atomic_django`.
+"""Runs Django's own transaction tests with `distributed_atomic` in place of `atomic` (`make django-tests`).
 
-They come from the source distribution of the Django that is installed, which is downloaded to `build/`, and run on a
-PostgreSQL server and a cluster that are started here. Exit status 1 if one fails.
+It downloads the source of the installed Django to `build/`, and starts a PostgreSQL server and a cluster. The exit
+status is 1 if a test fails.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ LEFT_OUT = {
 
 
 def fetch() -> Path:
-    """The folder of Django's tests."""
+    """Downloads Django's tests and returns their folder."""
     name = f"django-{django.get_version()}"
     folder = ROOT / "build"
     archive = folder / f"{name}.tar.gz"
@@ -46,7 +45,7 @@ def fetch() -> Path:
 
 
 def atomic(using: str | Callable[..., Any] | None = None, **options: bool) -> Any:
-    """`transaction.atomic`, by `distributed_atomic`."""
+    """Gives `distributed_atomic` the signature of `transaction.atomic`."""
     from txstore.atomic import distributed_atomic
 
     if callable(using):
@@ -55,7 +54,7 @@ def atomic(using: str | Callable[..., Any] | None = None, **options: bool) -> An
 
 
 def plant() -> None:
-    """Import the tests, which find our `atomic` in `django.db.transaction`. Django itself keeps its own."""
+    """Imports the tests so that they find our `atomic` in `django.db.transaction`. Django itself keeps its own."""
     import django.db
     import django.test
 
@@ -70,7 +69,7 @@ def plant() -> None:
 
 
 def run(address: str, nodes: str, secret: str) -> int:
-    """How many tests have failed."""
+    """Returns the number of failed tests."""
     settings.configure(
         DATABASES={"default": database(address)},
         DEFAULT_AUTO_FIELD="django.db.models.AutoField",

@@ -1,10 +1,11 @@
-"""Money moves between two PostgreSQL servers while programs and servers are killed: `python -m tests.e2e.atomic_kill`.
+"""Moves money between two PostgreSQL servers while programs and servers are killed (`make atomic-kill`).
 
-In each round a crew of processes (atomic_worker.py) moves money with `distributed_atomic`, half of them with a table of
-the store. They kill themselves at random steps of the commit, and are replaced; some are late, and find that recovery
-has settled their transaction. Meanwhile each PostgreSQL server is killed and started again. When all is back, nothing
-may stay prepared for longer than SETTLED_S, and no decision longer than that afterwards. Each move must be everywhere
-or nowhere, as its program was told. Exit status 1 if that is not so; the data is kept then.
+In each round, a crew of processes (atomic_worker.py) uses `distributed_atomic`, half of them also with a table of the
+store. They kill themselves at random steps of the commit and are replaced. Some sleep until recovery has resolved their
+transaction. Meanwhile each PostgreSQL server is killed and restarted.
+
+Afterwards, all prepared transactions must be gone within SETTLED_S, and all decisions within another SETTLED_S. Each
+move must be everywhere or nowhere, matching what its program saw. Otherwise the exit status is 1 and the data is kept.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ from tests.e2e.atomic_worker import ACCOUNTS, BALANCE, DATABASES, STEPS, WITH_ST
 from tests.e2e.cluster import NotReady, kept_if_failed, served
 
 ROUNDS = 25
-KILLS, STRIKES = 40, 2  # in each round, of programs and of each server: in all rounds 1,000 and 100
-CREW, DEATHS, NAPS = 12, 0.05, 0.01  # processes, and how probable each is at a step
-CALM_S, AWAY_S, ROUND_MOST_S = 1.0, 0.5, 120.0  # the most between two strikes, and that a server is away
+KILLS, STRIKES = 40, 2  # kills of programs and of each server per round; 1,000 and 100 in total
+CREW, DEATHS, NAPS = 12, 0.05, 0.01  # the number of processes, and the probabilities per step
+CALM_S, AWAY_S, ROUND_MOST_S = 1.0, 0.5, 120.0  # the longest time between kills, of an outage, and of a round
 SETTLED_S = 10.0
 
 
 class Tally:
-    """What programs have said in all rounds: the ids of moves by what came of them, and the deaths by step."""
+    """Collects the programs' output over all rounds: move ids by outcome, and deaths by step."""
 
     def __init__(self) -> None:
         self.moves: dict[str, set[str]] = {"done": set(), "refused": set(), "unknown": set()}
@@ -51,7 +52,7 @@ class Tally:
 
 
 def strike(site: Site, rng: Random, strikes: int) -> None:
-    """Kill the servers in any order, each so many times, and start them again."""
+    """Kills and restarts each server `strikes` times, in random order."""
     for alias in rng.sample(DATABASES * strikes, len(DATABASES) * strikes):
         time.sleep(rng.uniform(0, CALM_S))
         site.servers[alias].kill()
@@ -60,7 +61,7 @@ def strike(site: Site, rng: Random, strikes: int) -> None:
 
 
 def judge(site: Site, tally: Tally) -> list[str]:
-    """What is wrong, in words, in the data of all rounds."""
+    """Checks the data of all rounds and returns the violations."""
     held = {alias: {id for (id,) in site.ask(alias, "SELECT id FROM moves")} for alias in DATABASES}
     with site.cluster.client() as client:
         in_store = {id for (id,) in client.query("SELECT id FROM moves")}
@@ -79,7 +80,7 @@ def judge(site: Site, tally: Tally) -> list[str]:
 
 
 def play(site: Site, seed: int, tally: Tally, kills: int, strikes: int) -> tuple[float, list[str]]:
-    """One round: seconds until all was settled, and what is wrong."""
+    """Plays one round. Returns the seconds until everything was resolved, and the violations."""
     crew = site.program(seed=seed, crew=CREW, kills=kills, deaths=DEATHS, naps=NAPS)
     with ThreadPoolExecutor(1) as beside:
         struck = beside.submit(strike, site, Random(seed), strikes)
@@ -96,7 +97,7 @@ def play(site: Site, seed: int, tally: Tally, kills: int, strikes: int) -> tuple
 
 
 def run(directory: Path, rounds: int, seed: int, kills: int = KILLS, strikes: int = STRIKES) -> int:
-    """The exit status. `kills` of programs, and `strikes` at each server, are those of a round."""
+    """Returns the exit status. Each round kills `kills` programs, and each server `strikes` times."""
     tally, slowest_s = Tally(), 0.0
     directory.mkdir(parents=True, exist_ok=True)
     log = (directory / "programs.log").open("w")
@@ -116,7 +117,7 @@ def run(directory: Path, rounds: int, seed: int, kills: int = KILLS, strikes: in
                 print(f"WRONG, with --seed {seed}:", *wrong, sep="\n  ")
                 return 1
     print("killed, late", *(f"{tally.died[step]:>6} {tally.slept[step]:>5} {step}" for step in STEPS), sep="\n  ")
-    print("told why a move did not happen", *(f"{n:>5} {why}" for why, n in tally.reasons.most_common()), sep="\n  ")
+    print("reasons why moves did not happen", *(f"{n:>5} {why}" for why, n in tally.reasons.most_common()), sep="\n  ")
     print(f"all or nothing, in {rounds} rounds; the slowest was settled after {slowest_s:.1f} s")
     return 0
 

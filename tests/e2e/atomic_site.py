@@ -1,4 +1,4 @@
-"""Two PostgreSQL servers and a cluster, with programs that move money between them."""
+"""Runs two PostgreSQL servers next to a cluster, and programs that move money between them."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ SETTLED_S = 5.0
 
 
 class Site:
-    """Databases on servers of their own, and programs that use them and a table of the store. `bare`: one more server,
-    which takes no prepared transactions. The programs log to `log`; without one, to where this process does."""
+    """Each database has its own server. `bare` adds a server that does not allow prepared transactions. The programs
+    log to `log`, or else to this process's standard error."""
 
     def __init__(self, cluster: LocalCluster, *, bare: bool = False, log: IO[str] | None = None) -> None:
         self.cluster, self.log = cluster, log
@@ -55,7 +55,7 @@ class Site:
 
     def program(self, **wishes: object) -> subprocess.Popen[str]:
         command = [sys.executable, "-m", "tests.e2e.atomic_worker", json.dumps(wishes | self.settings())]
-        said = subprocess.DEVNULL if wishes.get("settles") else subprocess.PIPE  # one that nobody reads fills up
+        said = subprocess.DEVNULL if wishes.get("settles") else subprocess.PIPE  # an unread pipe would fill up
         self.programs.append(subprocess.Popen(command, cwd=ROOT, stdout=said, stderr=self.log, text=True))
         return self.programs[-1]
 
@@ -67,20 +67,20 @@ class Site:
         return [name for alias in DATABASES for (name,) in self.ask(alias, "SELECT gid FROM pg_prepared_xacts")]
 
     def decisions(self) -> list[str]:
-        """The ids of those that the store still keeps."""
+        """Returns the ids of the decisions that the store still keeps."""
         with self.cluster.client() as client:
             return [id for (id,) in client.query("SELECT id FROM txstore_decisions")]
 
     def wait_settled(self, most_s: float = SETTLED_S) -> float:
-        """Seconds until nothing is prepared; NotReady if it takes longer than that."""
+        """Returns the seconds until no transaction is prepared. Raises NotReady after `most_s`."""
         return _wait_gone("prepared", self.prepared, most_s)
 
     def wait_forgotten(self, most_s: float = SETTLED_S) -> float:
-        """The same, until no decision is left."""
+        """Returns the seconds until no decision is left. Raises NotReady after `most_s`."""
         return _wait_gone("decided", self.decisions, most_s)
 
     def changes(self, account: int) -> list[int]:
-        """By how much its balance has changed in each database."""
+        """Returns how much the account's balance has changed in each database."""
         sql = "SELECT balance - %s FROM accounts WHERE id = %s"
         return [self.ask(alias, sql, BALANCE, account)[0][0] for alias in DATABASES]
 

@@ -1,4 +1,4 @@
-"""More of what a program does with `distributed_atomic`, as in atomic_cases.py: what goes wrong around a commit."""
+"""Defines more cases like those in atomic_cases.py, for failures around a commit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.e2e.atomic_cases import BOTH, lock, move, refused, seen, total
 from tests.e2e.atomic_worker import configure
 
 
-def what_follows_a_commit_is_atomic_itself() -> None:
+def a_transaction_in_on_commit_is_atomic_too() -> None:
     from django.db import IntegrityError, connections, transaction
 
     from txstore.atomic import distributed_atomic
@@ -45,7 +45,7 @@ def what_follows_a_commit_is_atomic_itself() -> None:
 
 
 def a_deadlock_with_a_deferred_constraint_ends() -> None:
-    """One of the waits is for a row that a foreign key looks at when the transaction commits."""
+    """One transaction waits for a row that its foreign key checks at commit time."""
     from django.db import connections
 
     from txstore.atomic import distributed_atomic
@@ -83,7 +83,7 @@ def a_deadlock_with_a_deferred_constraint_ends() -> None:
 
 
 def a_program_that_is_late_runs_its_function_again() -> None:
-    """Recovery has taken it for dead."""
+    """Recovery assumes that the program has died, and rolls its transaction back."""
     from django.db import connections
 
     from txstore.atomic import distributed_atomic
@@ -106,7 +106,7 @@ def a_program_that_is_late_runs_its_function_again() -> None:
 
 
 def use_as(user: str) -> None:
-    """From now on this program is another database user."""
+    """Switches this program to a new database user."""
     from django.db import connections
 
     for alias in BOTH:
@@ -130,7 +130,7 @@ def a_transaction_that_takes_a_role_is_committed_at_once() -> None:
     assert seen("role") == [True, True, False]
 
 
-def what_another_user_prepared_does_not_stop_recovery() -> None:
+def another_users_prepared_transaction_does_not_stop_recovery() -> None:
     from uuid import uuid4
 
     from django.db import connections, transaction
@@ -161,7 +161,7 @@ def an_interrupted_snapshot_leaves_no_lock() -> None:
 
     def interrupt(execute: Callable[..., object], sql: str, *args: object) -> object:
         execute(sql, *args)
-        raise KeyboardInterrupt  # as the lock is granted
+        raise KeyboardInterrupt  # just after the lock is granted
 
     for sql in (snapshot.ALONE, snapshot.LET_GO):
         start = sql.partition("{")[0]
@@ -177,14 +177,14 @@ def an_interrupted_snapshot_leaves_no_lock() -> None:
                 assert cursor.fetchall() == [], (sql, alias)
 
 
-def a_standby_has_no_common_moment() -> None:
+def a_snapshot_refuses_a_standby() -> None:
     from txstore.atomic import distributed_snapshot, snapshot
 
     snapshot.BEGIN = snapshot.BEGIN.replace("pg_is_in_recovery()", "true")
     refused("is a standby", distributed_snapshot(using=BOTH)(total))
 
 
-def a_process_that_is_forked_while_another_thread_looks_does_not_hang() -> None:
+def a_process_forked_during_recovery_does_not_hang() -> None:
     from txstore.atomic import recovery
 
     with recovery._lock:
@@ -197,14 +197,14 @@ def a_process_that_is_forked_while_another_thread_looks_does_not_hang() -> None:
 
 
 CASES = [
-    what_follows_a_commit_is_atomic_itself,
+    a_transaction_in_on_commit_is_atomic_too,
     a_deadlock_with_a_deferred_constraint_ends,
     a_program_that_is_late_runs_its_function_again,
     a_transaction_that_takes_a_role_is_committed_at_once,
-    what_another_user_prepared_does_not_stop_recovery,
+    another_users_prepared_transaction_does_not_stop_recovery,
     an_interrupted_snapshot_leaves_no_lock,
-    a_standby_has_no_common_moment,
-    a_process_that_is_forked_while_another_thread_looks_does_not_hang,
+    a_snapshot_refuses_a_standby,
+    a_process_forked_during_recovery_does_not_hang,
 ]
 
 if __name__ == "__main__":

@@ -1,20 +1,17 @@
-"""A program that uses `distributed_atomic`, in a process of its own: `python -m tests.e2e.atomic_worker JSON`.
+"""Moves money with `distributed_atomic` in a separate Django project: `python -m tests.e2e.atomic_worker JSON`.
 
-It is a Django project with settings of its own, and moves money between its databases `left` and `right`. Each move
-leaves a row with its id in both, and with `store` also in a table of txstore.
+Each move inserts its id into the databases `left` and `right`, and with `store` also into a table of txstore.
 
-The program kills itself, with kill -9, at a step of a move: `die_at` names one of STEPS, or `deaths` says how probable
-that is at each. With `naps` it sleeps at steps, for so long that recovery takes its transaction for left behind. Its
-output has a line for each thing that happened:
+The program kills itself with kill -9 at the step `die_at`, or with the probability `deaths` at any of STEPS. With the
+probability `naps` it sleeps until recovery considers its transaction abandoned. It prints one line per event:
 
     done ID            the move was committed
-    refused ID WHY     the program was told that the move did not happen
-    unknown ID WHY     nobody could say whether it happened
+    refused ID WHY     the move did not happen
+    unknown ID WHY     the outcome is unknown
     died STEP          the process kills itself
     slept STEP         the process was late
 
-With `crew` that many processes do so, forked from this one, and a process that dies is replaced, until `kills` of them
-have died.
+With `crew` it forks that many workers, and replaces dead ones until `kills` have died.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ STEPS = (
 VERBS = {"PREPARE": "PREPARE TRANSACTION", "COMMIT": "COMMIT PREPARED"}
 DATABASES = ("left", "right")
 ACCOUNTS, BALANCE = 2000, 1000
-WITH_STORE = "store-"  # the ids of moves in which the store takes part begin with it
+WITH_STORE = "store-"  # the id prefix of moves in which the store takes part
 PAUSE_S = 0.2  # after an error
 NAP_S = 3.5
 TABLES = f"""
@@ -53,7 +50,7 @@ TABLES = f"""
 
 
 def database(address: str) -> dict[str, Any]:
-    """A connection string as Django takes it."""
+    """Converts a connection string to an entry of Django's DATABASES."""
     found = dict(part.split("=") for part in address.split())
     names = {"HOST": found["host"], "PORT": found["port"], "USER": found["user"], "NAME": found["dbname"]}
     options = {"connect_timeout": 2, "options": "-c lock_timeout=2s"}
@@ -75,7 +72,7 @@ def configure(databases: dict[str, str], nodes: str, secret: str) -> None:
 
 
 def move(id: str, rng: random.Random, account: int = 0) -> None:
-    """From one database to the other."""
+    """Moves one unit between the databases, in a random direction."""
     from django.db import connections
 
     amounts = dict(zip(DATABASES, rng.choice([(-1, 1), (1, -1)]), strict=True))
@@ -91,12 +88,12 @@ def move(id: str, rng: random.Random, account: int = 0) -> None:
 
 
 def say(*words: str) -> None:
-    """A line in one piece, though several processes write to the same pipe."""
+    """Writes a line atomically, because several processes share the pipe."""
     os.write(sys.stdout.fileno(), f"{' '.join(words)}\n".encode())
 
 
 def plant(dies: Callable[[str], bool]) -> None:
-    """Have this process die at steps, without a word in the product's code."""
+    """Installs the crash points from outside, so that the product's code needs no hooks."""
     from django.db import connections
 
     from txstore.atomic.coordinator import OwnTables
@@ -132,7 +129,7 @@ def plant(dies: Callable[[str], bool]) -> None:
 
 
 def work(wishes: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None:
-    """One move after the other, at least one."""
+    """Runs one move after another, and at least one."""
     from django.db import Error, close_old_connections, transaction
 
     from nodes.errors import DID_NOT_HAPPEN, StoreError
@@ -164,13 +161,13 @@ def work(wishes: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None
 
 
 def lead(crew: int, kills: int, wishes: dict[str, Any]) -> None:
-    """Keep `crew` processes at work. Forking them from this one, which has imported all and has neither threads nor
-    connections, saves the start of Python. Every other process writes in the store, too."""
+    """Keeps `crew` workers running, of which every second one also writes to the store. Forking saves Python's startup
+    time, and is safe because this process has neither threads nor connections."""
     from django.db import connections
 
-    connections.all()  # imports what connects to PostgreSQL
+    connections.all()  # imports the PostgreSQL backend
     context = multiprocessing.get_context("fork")
-    enough = context.RawValue("b", 0)  # without a lock, which a dying process could keep
+    enough = context.RawValue("b", 0)  # it has no lock, because a dying process could keep one
     leader, started, died = os.getpid(), 0, 0
     running: list[Any] = []
 
@@ -195,7 +192,7 @@ def lead(crew: int, kills: int, wishes: dict[str, Any]) -> None:
 
 
 def main(wishes: dict[str, Any]) -> None:
-    """`seconds` of moves, or a single one of `account` (0: of any); or none, and it `settles` for ever."""
+    """Runs recovery forever (`settles`), leads a `crew`, or moves money for `seconds`. `account` 0 means any."""
     configure(wishes["databases"], wishes["nodes"], wishes["secret"])
     if wishes.get("settles"):
         call_command("settle_prepared", forever=True)

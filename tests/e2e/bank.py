@@ -27,7 +27,7 @@ READ_COUNTERS = "SELECT id, value FROM counters"
 
 
 def shard(types: tuple[str, ...], key: int, shards: int) -> int:
-    """The number of the user shard that holds the row with this primary key."""
+    """Returns the number of the user shard that holds this primary key."""
     return shard_of_slot(shard_slot(types, (key,)), shards)
 
 
@@ -36,7 +36,7 @@ def account_shard(account: int, shards: int) -> int:
 
 
 def counter_ids(shards: int) -> dict[int, int]:
-    """Shard -> the id of its row in `counters`."""
+    """Returns the id of each shard's row in `counters`."""
     found: dict[int, int] = {}
     candidate = 0
     while len(found) < shards:
@@ -46,7 +46,7 @@ def counter_ids(shards: int) -> dict[int, int]:
 
 
 def create(cluster: Cluster, shards: int) -> None:
-    """The tables with their rows, all accounts at START_BALANCE."""
+    """Creates the tables and their rows. All accounts start at START_BALANCE."""
     for table in TABLES:
         cluster.execute(table)
     accounts = ", ".join(f"({account}, {START_BALANCE})" for account in range(1, ACCOUNTS + 1))
@@ -56,15 +56,16 @@ def create(cluster: Cluster, shards: int) -> None:
 
 
 class Moves:
-    """Draws the transfers of one client: two accounts on two shards, a ledger number of its own on a third.
+    """Generates one client's transfers, with accounts on two shards and a unique ledger number on a third.
 
-    A client's numbers rise and lie in [client * NUMBERS_PER_CLIENT, (client + 1) * NUMBERS_PER_CLIENT)."""
+    A client's numbers increase within [client * NUMBERS_PER_CLIENT, (client + 1) * NUMBERS_PER_CLIENT).
+    """
 
     def __init__(self, client: int, shards: int, rng: Random) -> None:
         self.next_number, self.shards, self.rng = client * NUMBERS_PER_CLIENT, shards, rng
 
     def draw(self) -> tuple[int, int, int, int, tuple[int, ...]]:
-        """(number, source, target, amount, the three shards)."""
+        """Returns (number, source, target, amount, the three shards)."""
         while True:
             source, target = self.rng.sample(range(1, ACCOUNTS + 1), 2)
             pair = account_shard(source, self.shards), account_shard(target, self.shards)
@@ -77,7 +78,7 @@ class Moves:
 
 
 def transfer_statements(number: int, source: int, target: int, amount: int) -> list[tuple[str, list[int]]]:
-    """(sql, params) of one transfer; each has to change exactly one row."""
+    """Returns (sql, params) for each statement of a transfer. Each must change exactly one row."""
     return [(each.sql, each.params) for each in Transfer(number, source, target, amount).statements()]
 
 
@@ -86,5 +87,5 @@ def transfer_request(number: int, source: int, target: int, amount: int, timeout
 
 
 def read_request(*queries: tuple[str, list[int]], timeout_ms: int = 10_000) -> Request:
-    """SELECTs on one snapshot."""
+    """Builds a request that runs the queries on one snapshot."""
     return Request([Statement(sql, params) for sql, params in queries], timeout_ms, True)

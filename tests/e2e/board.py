@@ -1,7 +1,7 @@
-"""What the processes of a kill test share: a page of numbers in shared memory and one queue of what was seen.
+"""The processes of a kill test share this state: some numbers in shared memory, and a queue of observations.
 
-*Invariants*: each place is written by one process, but for `newest`, which has a lock; a worker is idle in exactly
-the pause whose number it wrote, so a late worker of an earlier pause is never taken for one of this.
+*Invariants*: each number has one writer or a lock. An idle worker writes the number of the current pause, so its mark
+from an earlier pause never counts for this one.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ END = -1
 
 
 class Board:
-    """`turn` even: work; odd: pause; END: go home. `running[i]`: the shard of client i's transfer in flight, else 0.
+    """Workers run while `turn` is even, pause while it is odd, and exit at END. `running[i]` is the shard of client i's
+    running transfer, or 0.
 
-    `acknowledged[shard]`: the largest value of the shard's counter that a probe was told. `newest`: the largest commit
-    timestamp that anyone was told. `eager`: probes write as fast as they can."""
+    `acknowledged[shard]` is the highest acknowledged value of the shard's counter, and `newest` the highest
+    acknowledged commit timestamp. While `eager` is set, probes write as fast as they can.
+    """
 
     def __init__(self, context: SpawnContext, clients: int, workers: int, shards: int) -> None:
         self.turn = context.Value("i", 1, lock=False)
@@ -33,11 +35,11 @@ class Board:
 
     # -- the conductor's side
     def work(self) -> None:
-        assert self.turn.value % 2 == 1, "only a pause ends"
+        assert self.turn.value % 2 == 1, "work can only resume from a pause"
         self.turn.value += 1
 
     def pause(self, timeout: float) -> bool:
-        """Ask for quiet; True when every worker has finished what it had begun."""
+        """Pauses the workers. Returns whether all finished their current work in time."""
         self.turn.value += 1
         deadline = time.monotonic() + timeout
         while any(idle != self.turn.value for idle in self.idle):
@@ -50,7 +52,7 @@ class Board:
         self.turn.value = END
 
     def end_with(self, processes: Sequence[BaseProcess]) -> None:
-        """Send the workers home, and wait for their processes."""
+        """Stops the workers and waits for their processes."""
         self.end()
         for process in processes:
             process.join(15)
@@ -59,7 +61,7 @@ class Board:
 
     # -- the workers' side
     def may_work(self, worker: int) -> bool:
-        """False in a pause: the worker has nothing open, which is noted."""
+        """Returns False during a pause, and then marks the worker as idle."""
         turn = self.turn.value
         if turn % 2 == 1:
             self.idle[worker] = turn
@@ -70,12 +72,12 @@ class Board:
         return bool(self.turn.value == END)
 
     def was_told(self, commit_ts: int) -> None:
-        """A commit timestamp was acknowledged to a client."""
+        """Records a commit timestamp that was acknowledged to a client."""
         with self.newest.get_lock():
             self.newest.value = max(self.newest.value, commit_ts)
 
     def tell(self, kind: str, told: object) -> None:
-        """One thing seen, for the collector; `told` counts them, so that it knows when it has them all."""
+        """Sends an observation to the collector. `told` counts them, so that it knows when it has all."""
         with self.told.get_lock():
             self.told.value += 1
         self.seen.put((kind, told))

@@ -1,7 +1,7 @@
-"""A user's browser on the admin: Debian's Chromium, driven by Playwright, watched for what no page may do.
+"""Drives Debian's Chromium through the admin with Playwright.
 
-A window keeps every error that its console showed, every request that went to another host, and can say whether the
-page is wider than the window. Screenshots go to `screenshots/` of the project, for a person to look at.
+A window records console errors and requests to other hosts, and can check the layout. Screenshots are saved in the
+project's `screenshots/` for people to review.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ expect.set_options(timeout=PATIENCE_MS)
 
 
 class Window:
-    """One window of `width` x 900 in `theme` ("light" or "dark"), on the web server at `address`."""
+    """Opens the web server at `address` in a window of `width` x 900, with the theme "light" or "dark"."""
 
     def __init__(self, browser: Browser, address: str, width: int, theme: str) -> None:
         self.width, self.theme = width, theme
@@ -46,7 +46,7 @@ class Window:
         self.page.on("request", self._on_request)
 
     def log_in(self, password: str) -> None:
-        """As the user admin, from the root of the site."""
+        """Logs in as admin, starting from the site's root."""
         self.page.goto("/")
         self.page.fill("#id_username", "admin")
         self.page.fill("#id_password", password)
@@ -59,17 +59,17 @@ class Window:
         assert answer.status == 200, f"{path}: {answer.status}"
 
     def overflow(self) -> int:
-        """Pixels by which the page is wider than the window."""
+        """Returns by how many pixels the page is wider than the window."""
         return int(self.page.evaluate("Math.max(0, document.documentElement.scrollWidth - window.innerWidth)"))
 
     def empty_boxes(self) -> list[str]:
-        """Cards that say nothing."""
+        """Returns the cards that contain no text."""
         script = "[...document.querySelectorAll('.tx-card')].filter(c => !c.innerText.trim()).map(c => c.outerHTML)"
         found: list[str] = self.page.evaluate(script)
         return found
 
     def torn_facts(self) -> list[str]:
-        """Names of which the value stands so far away that the eye loses the line."""
+        """Returns the facts whose value is too far from its label to read easily."""
         script = """() => [...document.querySelectorAll('.tx-facts > div')].filter(row => {
             const [name, value] = [...row.children].map(cell => {
                 const range = document.createRange();
@@ -82,7 +82,7 @@ class Window:
         return found
 
     def cut_words(self) -> list[str]:
-        """Parts of the title and values of a list of which not all is seen."""
+        """Returns the titles and list cells whose text is clipped."""
         script = """() => [...document.querySelectorAll('#result_list td, #header-inner h1 *')].filter(
             cell => cell.scrollHeight > cell.clientHeight + 1 || cell.scrollWidth > cell.clientWidth + 1
         ).map(cell => cell.innerText)"""
@@ -90,7 +90,7 @@ class Window:
         return found
 
     def shoot(self, name: str) -> Path:
-        """The whole page as `screenshots/NAME-WIDTH-THEME.png`."""
+        """Saves the whole page as `screenshots/NAME-WIDTH-THEME.png`."""
         SCREENSHOTS.mkdir(exist_ok=True)
         path = SCREENSHOTS / f"{name}-{self.width}-{self.theme}.png"
         self.page.screenshot(path=path, full_page=True)
@@ -107,7 +107,7 @@ class Window:
 
 @contextlib.contextmanager
 def chromium() -> Iterator[Browser]:
-    """A browser without a screen, ended at the end."""
+    """Yields a headless browser."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
         try:

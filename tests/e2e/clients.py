@@ -1,8 +1,8 @@
-"""The clients of the bank: transfers through the native client and through REST, probes, readers; each a thread.
+"""Runs the bank's clients as threads: transfers through the Python client and REST, probes, and readers.
 
-Everything they see goes to the board: transfers with their answer (and the fate, asked for by id, where there was no
-answer), probes with their times, and violations that only a live reader can see: a snapshot older than what was
-acknowledged before it was asked for, or money that is not all there.
+They report to the board each transfer with its answer (or its fate, if no answer came) and each probe with its times.
+They also report violations that only a live reader can see: a snapshot that misses an acknowledged write, or a wrong
+total.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ SHORT_TIMEOUT_MS, LONG_TIMEOUT_MS = 400, 10_000
 
 @dataclass
 class Crew:
-    """Which workers one process runs; plain values, for they cross to another process.
+    """Lists the workers of one process. The values are plain, because they are sent to that process.
 
-    `natives`, `rests`: client numbers (each also its place in `board.running`); `probes`: shards; `readers`: nodes.
-    `first_worker`: the first place in `board.idle` that is this process's. `rate`: transfers a second of one client.
+    `natives` and `rests` are client numbers, which index `board.running`. `probes` are shards, and `readers` are nodes.
+    `first_worker` is this process's first index in `board.idle`. `rate` is transfers per second and client.
     """
 
     addresses: dict[int, str]
@@ -57,7 +57,7 @@ class Crew:
 
 
 class Worker(threading.Thread, ABC):
-    """One thread that works while the board says so."""
+    """Repeats `step` in a thread while the board allows it."""
 
     def __init__(self, crew: Crew, board: Board, place: int) -> None:
         super().__init__(name=f"{type(self).__name__}-{place}", daemon=True)
@@ -72,7 +72,7 @@ class Worker(threading.Thread, ABC):
             begun = time.monotonic()
             try:
                 self.step()
-            except Exception as error:  # whatever a client raises besides the store's errors is a finding
+            except Exception as error:  # any exception other than a store error is a violation
                 self.board.violation(f"{self.name}: {type(error).__name__}: {error}")
             time.sleep(max(0.0, begun + self.interval() - time.monotonic()))
 
@@ -81,11 +81,11 @@ class Worker(threading.Thread, ABC):
 
     @abstractmethod
     def interval(self) -> float:
-        """Seconds from the beginning of one step to the next."""
+        """Returns the seconds from the start of one step to the next."""
 
 
 class Transferer(Worker):
-    """One client that moves money; what it gets no answer for it asks for by id, by fate or fence, until told."""
+    """Moves money. If an answer is lost, it asks for the fate or fences the id until it knows the outcome."""
 
     def __init__(self, crew: Crew, board: Board, place: int, client: int) -> None:
         super().__init__(crew, board, place)
@@ -116,14 +116,14 @@ class Transferer(Worker):
 
     @abstractmethod
     def submit(self, number: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
-        """(answer, fate or "" to be asked for, transaction, commit_ts, why)."""
+        """Returns (answer, fate, transaction, commit_ts, why). The fate is "" if it has not been asked for."""
 
     @abstractmethod
     def ask(self, transaction: str, fence: bool) -> str:
-        """The state of a transaction, in words of nodes.requests; StoreError or RestError: ask again."""
+        """Returns the state as nodes.requests names it. The caller retries after StoreError or RestError."""
 
     def _resolve(self, transaction: str, number: int) -> tuple[str, str]:
-        """(COMMITTED or ABORTED, "fate" or "fence"), checked against the ledger at once; or a violation."""
+        """Returns (COMMITTED or ABORTED, "fate" or "fence") after checking the ledger, or reports a violation."""
         fence = self.rng.random() < 0.5
         deadline, tries, why = time.monotonic() + RESOLVE_S, 0, ""
         while time.monotonic() < deadline:
@@ -138,11 +138,13 @@ class Transferer(Worker):
             except (StoreError, RestError) as error:
                 why = str(error)
             time.sleep(0.1)
-        self.board.violation(f"the fate of {transaction} (ledger {number}) was not told within {RESOLVE_S} s: {why}")
+        self.board.violation(
+            f"the fate of {transaction} (ledger {number}) was still unknown after {RESOLVE_S} s: {why}"
+        )
         return proof.UNNAMED, ""
 
     def _compare_ledger(self, transaction: str, number: int, state: str) -> None:
-        """A read that begins after the fate was told must see it, however late the old leaders are."""
+        """Checks that a read after the fate agrees with it, however late the old leaders are."""
         try:
             reply = self.cluster.submit(bank.read_request((bank.READ_ENTRY, [number])))
         except StoreError:
@@ -152,7 +154,7 @@ class Transferer(Worker):
 
 
 class NativeTransferer(Transferer):
-    """Through the Python client. Every other transfer has little time, so that some lose their answer."""
+    """Uses the Python client. Every second transfer has a short timeout, so that some lose their answer."""
 
     def submit(self, number: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
         timeout_ms = SHORT_TIMEOUT_MS if number % 2 else LONG_TIMEOUT_MS
@@ -172,8 +174,6 @@ class NativeTransferer(Transferer):
 
 
 class RestTransferer(Transferer):
-    """Through the web server."""
-
     def __init__(self, crew: Crew, board: Board, place: int, client: int) -> None:
         super().__init__(crew, board, place, client)
         self.rest = RestClient(crew.web, crew.token)
@@ -187,7 +187,7 @@ class RestTransferer(Transferer):
 
 
 class Probe(Worker):
-    """Raises one shard's counter: often while the board is eager, which is when the way back is measured."""
+    """Increments one shard's counter. It does so rapidly while the board is eager, to measure the recovery time."""
 
     def __init__(self, crew: Crew, board: Board, place: int, shard: int) -> None:
         super().__init__(crew, board, place)
@@ -211,7 +211,7 @@ class Probe(Worker):
 
 
 class Reader(Worker):
-    """Reads through one node alone, also right after it was stopped or started again."""
+    """Reads through a single node, even right after that node was stopped or restarted."""
 
     def __init__(self, crew: Crew, board: Board, place: int, node: int) -> None:
         super().__init__(crew, board, place)
@@ -233,7 +233,7 @@ class Reader(Worker):
 
 
 class Freshness:
-    """What a snapshot must at least show: everything that was acknowledged before it was asked for."""
+    """Checks that a snapshot shows everything that was acknowledged before it was requested."""
 
     QUERIES: tuple[tuple[str, list[int]], ...] = ((bank.READ_COUNTERS, []), (bank.READ_TOTAL, []))
 
@@ -241,7 +241,7 @@ class Freshness:
         self.counters, self.board = bank.counter_ids(shards), board
 
     def note(self) -> Callable[[Reply], list[str]]:
-        """Call before asking; the function then judges the reply: violations in words."""
+        """Call this before the read. It returns a function that lists the violations in the reply."""
         newest, values = self.board.newest.value, list(self.board.acknowledged)
         return lambda reply: self._judge(reply, newest, values)
 
@@ -260,7 +260,7 @@ class Freshness:
 
 
 def run(crew: Crew, board: Board) -> None:
-    """The main function of a client process: until the board ends."""
+    """Runs a client process until the board ends."""
     jobs: list[tuple[Callable[[Crew, Board, int, int], Worker], int]] = [
         *((NativeTransferer, client) for client in crew.natives),
         *((RestTransferer, client) for client in crew.rests),

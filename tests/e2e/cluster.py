@@ -1,11 +1,10 @@
-"""A cluster of real node processes on this machine, to be killed and stopped: what the tests of this folder stand on.
+"""Runs a cluster of real node processes, which the tests in this folder can kill and stop.
 
-Each node is `python -m nodes serve --config FILE`, a child of this process (it dies with it), logging to
-`DIRECTORY/nodes/nK/log`. A watching thread starts a node that died again after `restart_s`, as `up` does, and keeps
-what ended by itself in `unexpected`: a test must find that empty. A node that was removed ends by itself with
-MUST_NOT_RUN, and stays down; whom that may happen to, `part` says.
+Each node is `python -m nodes serve --config FILE`. It dies with this process and logs to `DIRECTORY/nodes/nK/log`. Like
+`up`, a thread restarts dead nodes after `restart_s`. It records exits that no test caused in `unexpected`, which must
+stay empty. After `part`, a node may exit with MUST_NOT_RUN and stays down.
 
-*Invariants*: signals go only to processes that were started here, by their own id.
+*Invariant*: signals go only to processes that were started here, by pid.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ HOST = "127.0.0.1"
 
 
 def descendants(pid: int) -> list[int]:
-    """The processes that it has started, and those that they have."""
+    """Returns the pids of its children, recursively."""
     try:
         children = [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except FileNotFoundError:
@@ -43,11 +42,11 @@ def descendants(pid: int) -> list[int]:
 
 
 class NotReady(AssertionError):
-    """The cluster did not become what was waited for."""
+    """The cluster did not reach the expected state in time."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that were free just now, all different, below the range that outgoing connections are given."""
+    """Returns distinct ports that are free right now, below the range for outgoing connections."""
     first_outgoing = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     ports: list[int] = []
     while len(ports) < count:
@@ -60,12 +59,11 @@ def free_ports(count: int) -> list[int]:
 
 
 class LocalCluster:
-    """`nodes` processes with `shards` user shards and `replicas` replicas a group, below `directory`.
+    """Runs `nodes` processes with `shards` user shards and `replicas` replicas per group.
 
-    `constants`: other than the defaults of nodes/constants.py; `code`: the folder that `nodes/` is imported from;
-    `wrapper`: a command that each node is started under (it must leave the node with the process id it was given);
-    `restart_s` None: what is dead stays dead. The directory is a home as `up` makes it, so that a web server can be
-    started on it.
+    `directory` becomes a home like that of `up`, so a web server can use it. `constants` overrides nodes/constants.py.
+    `nodes/` is imported from the folder `code`. `wrapper` is a command prefix that must exec the node, so that the pid
+    stays the same. If `restart_s` is None, dead nodes stay down.
     """
 
     def __init__(
@@ -105,11 +103,11 @@ class LocalCluster:
 
     # -- processes
     def wrapper_of(self, node: int) -> Sequence[str]:
-        """What this node is started under."""
+        """Returns the command prefix for this node."""
         return self.wrapper
 
     def start(self, node: int) -> None:
-        """Start one node; does not wait for it."""
+        """Starts one node without waiting for it."""
         with self._lock:
             command = [*tied_to_us(), *self.wrapper_of(node), sys.executable, "-m", "nodes"]
             command += ["serve", "--config", str(self.home(node) / "config.toml")]
@@ -126,7 +124,7 @@ class LocalCluster:
         self._watcher.start()
 
     def join(self, node: int) -> None:
-        """Start a node that is no founder: it asks to join."""
+        """Starts a new node, which asks to join."""
         address = f"{HOST}:{free_ports(1)[0]}"
         Home(self.directory).create_joining(node, address)
         self.addresses[node] = address
@@ -134,20 +132,20 @@ class LocalCluster:
         self.start(node)
 
     def part(self, node: int) -> None:
-        """The node is about to be removed, or is: it need not run, and may end by itself."""
+        """Marks a node that is being removed, so that it may exit or stay down."""
         self._parting.add(node)
         self.numbers.remove(node)
         self.addresses.pop(node)
 
     def wait_ended(self, node: int, timeout: float = 30) -> int:
-        """The exit status of a node that ends by itself; NotReady while it runs on."""
+        """Returns the node's exit status. Raises NotReady if it is still running after `timeout`."""
         try:
             return self.processes[node].wait(timeout)
         except subprocess.TimeoutExpired as error:
-            raise NotReady(f"n{node} runs on after {timeout} s; see {self.home(node)}/log") from error
+            raise NotReady(f"n{node} is still running after {timeout} s; see {self.home(node)}/log") from error
 
     def kill(self, node: int) -> None:
-        """kill -9, by the process's own id."""
+        """Sends SIGKILL."""
         with self._lock:
             process = self.processes[node]
             self._expected.add(process.pid)
@@ -161,7 +159,7 @@ class LocalCluster:
         return self.wait_ended(node)
 
     def pause(self, node: int) -> None:
-        """SIGSTOP: returns when the kernel has stopped every thread."""
+        """Sends SIGSTOP and waits until the kernel has stopped the process."""
         process = self.processes[node]
         process.send_signal(signal.SIGSTOP)
         deadline = time.monotonic() + 2
@@ -169,17 +167,16 @@ class LocalCluster:
             time.sleep(0.0005)
 
     def resume(self, node: int) -> None:
-        """SIGCONT."""
         self.processes[node].send_signal(signal.SIGCONT)
 
     def stop_continue(self, node: int, seconds: float) -> None:
-        """Stopped for `seconds`; blocks until it goes on."""
+        """Stops the node for `seconds`, and blocks until then."""
         self.pause(node)
         time.sleep(seconds)
         self.resume(node)
 
     def rotate(self, role: str, overlap_s: int) -> subprocess.Popen[bytes]:
-        """Replace the credential of a role; it runs when this returns."""
+        """Starts the command that rotates a role's credential, without waiting for it."""
         command = [
             sys.executable,
             str(ROOT / "manage.py"),
@@ -196,7 +193,8 @@ class LocalCluster:
         return self.processes[node].poll() is None
 
     def terminate(self) -> None:
-        """End all: SIGTERM, and after 10 s SIGKILL. Whoever runs must end with 0 (or by the signal, just started)."""
+        """Sends SIGTERM to all nodes, and SIGKILL after 10 s. Each must exit with 0, or by the signal if it has only
+        just started."""
         with self._lock:
             self._ending.set()
         running = {node for node in self.processes if self.alive(node)}
@@ -218,12 +216,13 @@ class LocalCluster:
         self._ended.set()
 
     def _allowed(self, node: int) -> tuple[int, ...]:
-        """What a node may end with that was told to."""
+        """Returns the acceptable exit statuses after SIGTERM."""
         orderly = (0, -signal.SIGTERM, -signal.SIGKILL)
         return (*orderly, MUST_NOT_RUN) if node in self._parting else orderly
 
     def _watch(self) -> None:
-        """Start again what died; keep what died by itself. Ends last: a node is tied to the thread that started it."""
+        """Restarts dead nodes and records unexpected exits. It ends last, because a node dies with the thread that
+        started it."""
         died: dict[int, float] = {}  # process id -> when it was found dead
         while not self._ending.wait(0.02):
             for node, process in list(self.processes.items()):
@@ -250,8 +249,8 @@ class LocalCluster:
             self.unexpected.append(f"n{node} ended by itself with {process.returncode}; see {self.home(node)}/log")
 
     def forget_refused_starts(self, node: int) -> None:
-        """It could not start while something was missing. To be called when it runs again, for the last refusal may be
-        noted after its cause has gone."""
+        """Forgets the node's exits with status 74. Call it once the node runs again, because the last exit may be
+        recorded after its cause is gone."""
         refused = f"n{node} ended by itself with 74"
         self.unexpected = [words for words in self.unexpected if not words.startswith(refused)]
 
@@ -260,17 +259,17 @@ class LocalCluster:
         return ",".join(self.addresses.values())
 
     def client(self, *nodes: int) -> Cluster:
-        """A client of all nodes, or of those named alone."""
+        """Connects to the given nodes, or to all."""
         chosen = [self.addresses[node] for node in nodes] if nodes else list(self.addresses.values())
         return Cluster.connect(",".join(chosen), secret=self.secret)
 
     def operator(self, *nodes: int) -> Cluster:
-        """The same with the credential of operators."""
+        """Connects like `client`, with the operator credential."""
         chosen = [self.addresses[node] for node in nodes or self.addresses]
         return Cluster.connect(",".join(chosen), secret=self.operator_secret, is_operator=True)
 
     def statistics(self, node: int) -> dict[str, Any]:
-        """What one node knows of itself."""
+        """Returns one node's own status."""
         with self.client(node) as client:
             return client.status(wide=False)
 
@@ -279,15 +278,18 @@ class LocalCluster:
             return client.status(wide=True)
 
     def leader_of(self, group: str) -> int:
-        """The node that leads `group`; NotReady when none does."""
+        """Returns the node that leads `group`, or raises NotReady."""
         leader = next((entry["leader"] for entry in self.status()["groups"] if entry["group"] == group), None)
         if not leader:
             raise NotReady(f"{group} has no leader")
         return number_of(leader)
 
     def wait_ready(self, timeout: float = 30, *, caught_up: bool = False) -> None:
-        """Until every group has a leader, and with `caught_up` every replica has applied what was chosen when this was
-        asked (writes go on meanwhile, so a lag of nothing is no measure); NotReady after `timeout` seconds."""
+        """Waits until every group has a leader, and raises NotReady after `timeout` seconds.
+
+        With `caught_up`, every replica must also apply what was chosen when the wait began. Waiting for a lag of zero
+        would not work, because writes continue.
+        """
         deadline = time.monotonic() + timeout
         targets: dict[str, int] = {}
         while why := self._unready(caught_up, targets):
@@ -296,7 +298,7 @@ class LocalCluster:
             time.sleep(0.05)
 
     def _unready(self, caught_up: bool, targets: dict[str, int]) -> str:
-        """Why the cluster is not ready, or ""."""
+        """Returns why the cluster is not ready, or ""."""
         dead = [f"n{node}" for node in self.numbers if node not in self.processes or not self.alive(node)]
         if dead:
             return f"{', '.join(dead)} not running"
@@ -312,7 +314,7 @@ Kind = TypeVar("Kind", bound=LocalCluster)
 
 @contextlib.contextmanager
 def serving(cluster: Kind) -> Iterator[Kind]:
-    """Start the cluster until it is ready; no node may have ended by itself when it is done with."""
+    """Starts the cluster and waits until it is ready. At the end, it asserts that no node exited unexpectedly."""
     try:
         cluster.start_all()
         cluster.wait_ready()
@@ -324,12 +326,12 @@ def serving(cluster: Kind) -> Iterator[Kind]:
 
 
 def served(directory: Path, **options: Any) -> contextlib.AbstractContextManager[LocalCluster]:
-    """A new cluster that is serving; `options` as of LocalCluster."""
+    """Creates a LocalCluster with these options and runs it like `serving`."""
     return serving(LocalCluster(directory, **options))
 
 
 def kept_if_failed(directory: Path, run: Callable[[], int]) -> int:
-    """The exit status that `run` gives. The directory, which it has used, stays only if that is not 0."""
+    """Returns the exit status of `run`, and deletes the directory if it is 0."""
     failed = 1
     try:
         failed = run()
@@ -342,8 +344,8 @@ def kept_if_failed(directory: Path, run: Callable[[], int]) -> int:
 
 
 def unready(status: dict[str, Any], shards: int, replicas: int, targets: dict[str, int]) -> str:
-    """What is missing in a wide status: a leader, or (`replicas` > 0) replicas that have applied what `targets` asks
-    for, which is filled with what is chosen now for groups that it does not name; "" if nothing."""
+    """Describes a missing leader, or a group with fewer than `replicas` replicas at its target slot. Returns "" if
+    there is neither. Groups that are missing from `targets` get their current chosen slot."""
     groups = {entry["group"]: entry for entry in status["groups"]}
     missing = [f"s{number}" for number in range(shards + 1) if f"s{number}" not in groups]
     leaderless = [name for name, entry in groups.items() if not entry["leader"]]
@@ -358,12 +360,12 @@ def unready(status: dict[str, Any], shards: int, replicas: int, targets: dict[st
 
 
 def number_of(node: int | str) -> int:
-    """`n2` or 2 -> 2."""
+    """Converts `n2` or 2 to 2."""
     return int(str(node).removeprefix("n"))
 
 
 def _state_of(pid: int) -> str:
-    """The letter of the process's state, X when it is gone."""
+    """Returns the process's state letter, or X if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -371,5 +373,5 @@ def _state_of(pid: int) -> str:
 
 
 def tied_to_us() -> list[str]:
-    """The kernel kills the node when we die, however that comes; util-linux's setpriv sets it and execs."""
+    """Returns a command prefix with which the kernel kills the child when this process dies."""
     return ["setpriv", "--pdeathsig", "KILL", "--"] if shutil.which("setpriv") else []

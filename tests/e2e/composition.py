@@ -1,8 +1,7 @@
-"""docker/compose.yaml as Compose reads it, and what is wrong in it, told without an engine.
+"""Reads docker/compose.yaml as Compose does, and checks it without Docker.
 
-`read` fills in variables (`${NAME:-default}`, `$$`). `complaints` holds the file against what the programs take.
-*Left out*: whatever of Compose's format the file does not use; a form of a variable or a condition that is not known
-here is refused.
+`read` substitutes variables (`${NAME:-default}`, `$$`). `complaints` compares the file with what the programs expect.
+Only the Compose features that the file uses are supported; other forms of variables or conditions are refused.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "docker"
 COMPOSE = FOLDER / "compose.yaml"
 OURS = "txstore"
-# Beat cannot be asked: when it falls silent, the checks that it sends turn stale.
+# Beat has no health check. If it stops, the checks that it schedules become stale.
 SILENT = "beat"
 CREDENTIALS = {"web": {FILES[CLIENT]}, "worker": {FILES[CLIENT], FILES[OPERATOR]}}  # a node has all
 MONITORING = {"prometheus": "9090", "alertmanager": "9093", "grafana": "3000"}  # the profile, with its ports
@@ -34,7 +33,7 @@ Compose = dict[str, Any]
 
 
 def read(path: Path = COMPOSE, environment: Mapping[str, str] | None = None) -> Compose:
-    """The file with its variables filled in from `environment`; ValueError for a form that is not known here."""
+    """Substitutes the variables from `environment`. Raises ValueError for an unsupported form."""
     return dict(_filled(yaml.safe_load(path.read_text()), environment or {}))
 
 
@@ -54,12 +53,12 @@ def _variable(match: re.Match[str], environment: Mapping[str, str]) -> str:
 
 
 def our_services(compose: Compose) -> dict[str, dict[str, Any]]:
-    """The services that run this project's image."""
+    """Returns the services that run this project's image."""
     return {name: service for name, service in compose["services"].items() if service["image"] == OURS}
 
 
 def services_in_order(compose: Compose) -> list[str]:
-    """Each service behind those that it depends on."""
+    """Sorts each service after its dependencies."""
     ordered: list[str] = []
 
     def add(name: str, above: tuple[str, ...]) -> None:
@@ -78,23 +77,23 @@ def services_in_order(compose: Compose) -> list[str]:
 
 
 def seconds(text: str) -> float:
-    """`15s` -> 15."""
+    """Converts `15s` to 15."""
     return float(text.removesuffix("s"))
 
 
 def health_command(service: Mapping[str, Any]) -> list[str]:
-    """The health check as a command to run; [] if there is none."""
+    """Returns the command of the health check, or [] if there is none."""
     kind, *words = service.get("healthcheck", {}).get("test", ["NONE"])
     return {"NONE": [], "CMD": words, "CMD-SHELL": ["sh", "-c", *words]}[kind]
 
 
 def complaints(compose: Compose) -> list[str]:
-    """Everything that is wrong, in words."""
+    """Returns a message for each problem in the file."""
     return [words for check in CHECKS for words in check(compose)]
 
 
 def _declared(compose: Compose) -> Iterator[str]:
-    """Volumes, networks and secrets: what is used is declared, and the other way round."""
+    """Checks that the declared volumes, networks and secrets are exactly those in use."""
     used: dict[str, set[str]] = {"volumes": set(), "networks": set(), "secrets": set()}
     for name, service in compose["services"].items():
         for kind in used:
@@ -107,7 +106,7 @@ def _declared(compose: Compose) -> Iterator[str]:
 
 
 def _secrets(compose: Compose) -> Iterator[str]:
-    """A file below /run/secrets that is named is granted, and secrets.sh makes it."""
+    """Checks that secrets.sh creates every secret, and that each service gets those that it mentions."""
     made = set(re.findall(r"[a-z][a-z.-]+", " ".join(re.findall(r"^(?:for name in|make) ([^\"]+)", _script(), re.M))))
     for name, secret in compose["secrets"].items():
         if secret["file"] != f"secrets/{name}" or name not in made:
@@ -120,7 +119,7 @@ def _secrets(compose: Compose) -> Iterator[str]:
 
 
 def _credentials(compose: Compose) -> Iterator[str]:
-    """Nobody has a credential that is for others."""
+    """Checks that each service has exactly the credentials of its role."""
     for name, service in our_services(compose).items():
         wanted = set(FILES.values()) if "nodes" in service["command"] else CREDENTIALS.get(name, set())
         has = wanted.symmetric_difference(service["secrets"]) & set(FILES.values())
@@ -143,7 +142,7 @@ def _ports(compose: Compose) -> Iterator[str]:
 
 
 def _variables(compose: Compose) -> Iterator[str]:
-    """A node has every variable that it takes and no other; the front has none that nobody reads."""
+    """Checks that nodes have exactly their variables, and that other programs have no unused ones."""
     for name, service in our_services(compose).items():
         variables = service["environment"].keys()
         if "nodes" in service["command"]:
@@ -155,13 +154,13 @@ def _variables(compose: Compose) -> Iterator[str]:
 
 
 def front_variables() -> set[str]:
-    """Names of variables in the code of the web server, worker and beat."""
+    """Returns the variable names in the code of the web server, the worker and beat."""
     files = [file for folder in ("txstore", "monitoring") for file in (ROOT / folder).rglob("*.py")]
     return {name for file in files for name in re.findall(r'"((?:TXSTORE|DATABASE)_[A-Z_]+)"', file.read_text())}
 
 
 def _addresses(compose: Compose) -> Iterator[str]:
-    """The nodes' addresses are services that listen there, in the order of their numbers, on a common network."""
+    """Checks that each node address names the right service and port, on a shared network."""
     for name, service in our_services(compose).items():
         for number, address in enumerate(service["environment"]["TXSTORE_NODES_AT"].split(","), start=1):
             host, _, port = address.partition(":")
@@ -171,8 +170,8 @@ def _addresses(compose: Compose) -> Iterator[str]:
                 yield f"{name}: n{number} cannot be reached at {address}"
 
 
-def _life(compose: Compose) -> Iterator[str]:
-    """Our programs cannot write their image, have no privilege, end by SIGTERM in peace, and start again."""
+def _lifecycle(compose: Compose) -> Iterator[str]:
+    """Checks that our programs are read-only and unprivileged, get time to stop after SIGTERM, and are restarted."""
     wanted = {"read_only": True, "cap_drop": ["ALL"], "security_opt": ["no-new-privileges:true"],
               "stop_signal": "SIGTERM", "pull_policy": "never"}  # fmt: skip
     for name, service in our_services(compose).items():
@@ -192,7 +191,7 @@ def _completed(service: Mapping[str, Any]) -> list[str]:
 
 
 def _health(compose: Compose) -> Iterator[str]:
-    """Whoever is waited for to be healthy can say so, and so can all that serve."""
+    """Checks that long-running services, and those that others wait for, have a health check."""
     for name, service in compose["services"].items():
         needs = [other for other, how in service.get("depends_on", {}).items() if how["condition"] == HEALTHY]
         yield from (f"{name}: waits for {other}, which has no health check" for other in needs
@@ -201,4 +200,4 @@ def _health(compose: Compose) -> Iterator[str]:
             yield f"{name}: has no health check"
 
 
-CHECKS = (_declared, _secrets, _credentials, _ports, _variables, _addresses, _life, _health)
+CHECKS = (_declared, _secrets, _credentials, _ports, _variables, _addresses, _lifecycle, _health)

@@ -1,4 +1,4 @@
-"""Real clusters for the tests of this folder; one per module, for starting one takes seconds."""
+"""Provides real clusters. Each module shares one, because starting it takes seconds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.e2e.web import WebServer
 
 @pytest.fixture(scope="module")
 def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three nodes, six shards, three replicas; no node may have ended by itself when the module is done."""
+    """Runs three nodes with six shards and three replicas. No node may exit unexpectedly."""
     with served(tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
 
@@ -34,7 +34,6 @@ def client(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def web(local_cluster: LocalCluster) -> Iterator[WebServer]:
-    """The web server of that cluster."""
     server = WebServer(local_cluster)
     try:
         server.start()

@@ -1,13 +1,13 @@
-"""The services of compose.yaml as local processes, each in a sandbox of bubblewrap: what a container has, and no more.
+"""Runs each service of compose.yaml in a bubblewrap sandbox that imitates its container.
 
-A service sees its root read-only, its volumes, its secrets in /run/secrets, tmpfs where the file says so, a host name
-and process ids of its own (its command is process 1), its environment alone, and in /etc/hosts the services that share
-a network with it. All of them share this machine's network: each has an address of its own out of 127.0.0.0/8, and
-0.0.0.0 in its command or environment becomes that address. So ports are the file's own.
+A service gets a read-only root, its volumes and tmpfs mounts, its secrets in /run/secrets, and only its own
+environment. It has its own host name, its command is process 1, and /etc/hosts lists the services on its networks. All
+share this machine's network, but each has its own address in 127.0.0.0/8. That address replaces 0.0.0.0 in its command
+and environment, so the ports stay as in the file.
 
-The root is the image that `image.Builder` made, or this machine's, with the project as COPY lines bring it.
-*Left out*: limits, the network's walls (who knows an address reaches it), other people's images: their programs come
-from this machine.
+The root is either the image from `image.Builder`, or this machine's root plus the files of the COPY lines.
+
+*Left out*: resource limits, network isolation, and third-party images, whose programs come from this machine instead.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ POLL_S = 0.2
 
 
 class Image:
-    """What our services run in: a root to bind, and the settings of the Dockerfile's last stage."""
+    """Holds the root file system of our services, and the settings of the Dockerfile's last stage."""
 
     def __init__(self, directory: Path, built: Path | None = None) -> None:
         stages = image.parse(image.DOCKERFILE.read_text())
@@ -44,7 +44,7 @@ class Image:
         self.binds = _binds(built) if built else [*_binds(Path("/")), *self._project(directory, stages[-1])]
 
     def _project(self, directory: Path, stage: image.Stage) -> list[str]:
-        """The project's files as the last stage copies them, and the environment that stands for its own."""
+        """Copies the project as the last stage does. Returns mounts for it and for this virtual environment."""
         for name, arguments in stage.steps:
             if name == "COPY" and not arguments.startswith("--from="):
                 image.copy_from_context(arguments, self.settings.workdir, directory)
@@ -56,7 +56,7 @@ class Image:
         return [*python, *mine]
 
     def initial(self, volume: str) -> tuple[int, int, int]:
-        """(owner, group, mode) that a new volume takes over from the image."""
+        """Returns the (owner, group, mode) that a new volume inherits from the image."""
         if self.built is None:
             return os.geteuid(), os.getegid(), 0o700
         there = (self.built / volume.lstrip("/")).stat()
@@ -64,7 +64,7 @@ class Image:
 
 
 def _binds(root: Path) -> list[str]:
-    """A read-only root out of another one: its system folders, links as links."""
+    """Returns options that mount the system folders of `root` read-only, and keep symlinks."""
     found: list[str] = []
     for name in SYSTEM if root == Path("/") else sorted({each.name for each in root.iterdir()} - FRESH):
         if (root / name).is_symlink():
@@ -75,7 +75,7 @@ def _binds(root: Path) -> list[str]:
 
 
 class Container:
-    """One service; `start`, `signal` and `kill` as often as one likes, on the same volumes."""
+    """Runs one service, which can be restarted any number of times on the same volumes."""
 
     def __init__(self, name: str, sandbox: list[str], become: list[str], command: list[str], log: Path) -> None:
         self.name, self.log = name, log
@@ -102,27 +102,27 @@ class Container:
         return self._process is not None and self._process.poll() is None
 
     def wait(self, timeout: float = PATIENCE_S) -> int:
-        """The command's exit status."""
+        """Returns the command's exit status."""
         assert self._process is not None, "it was started"
         return self._process.wait(timeout)
 
     def signal(self, number: int) -> None:
-        """To the command, as an engine sends it to process 1."""
+        """Signals process 1 of the sandbox, as Docker does."""
         if self.is_running():
             os.kill(self._pid, number)
 
     def run(self, command: list[str]) -> subprocess.CompletedProcess[str]:
-        """Another command with what this service has, as a health check runs."""
+        """Runs another command, such as a health check, with this service's mounts and environment."""
         full = [*self._sandbox, "--", *self._become, *command]
         return subprocess.run(full, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
 
     def words(self) -> str:
-        """The end of what it wrote."""
+        """Returns the end of its log."""
         return self.log.read_text(errors="replace")[-3000:] if self.log.exists() else ""
 
 
 class Containers:
-    """All services of a composition but those of `elsewhere`, whom somebody else starts on `address(name)`."""
+    """Runs all services except those in `elsewhere`, which the caller starts on `address(name)`."""
 
     def __init__(self, directory: Path, compose: composition.Compose, root: Image, elsewhere: Iterable[str]) -> None:
         self.directory, self.compose, self.root = directory, compose, root
@@ -138,7 +138,7 @@ class Containers:
         return self._addresses[name]
 
     def start(self) -> None:
-        """All of them, in the order of what they depend on, as Compose does it."""
+        """Starts the services in dependency order, as Compose does."""
         for name in composition.services_in_order(self.compose):
             for other, how in self.compose["services"][name].get("depends_on", {}).items():
                 if other not in self.elsewhere:
@@ -153,7 +153,6 @@ class Containers:
             raise AssertionError(f"{name} ended with {code}: {self.all[name].words()}")
 
     def wait_healthy(self, name: str) -> None:
-        """Until its health check passes."""
         check = self._command(name, composition.health_command(self.compose["services"][name]))
 
         def why() -> str:
@@ -165,7 +164,7 @@ class Containers:
         wait_until(f"{name} is healthy", why)
 
     def stop(self) -> dict[str, int]:
-        """End all, each by its own signal and within its own time; exit statuses of those that ran."""
+        """Stops each running service with its own signal and grace period, and returns the exit statuses."""
         running = {name: each for name, each in self.all.items() if each.is_running()}
         for name, each in running.items():
             each.signal(signal.Signals[self.compose["services"][name].get("stop_signal", "SIGTERM")])
@@ -231,8 +230,8 @@ class Containers:
 
 
 def _as_user(is_real: bool) -> tuple[list[str], list[str]]:
-    """(Options of the sandbox, prefix of its command) for the image's user: root becomes that user where there is an
-    image; elsewhere it is as if, for the files of this machine belong to whoever runs this."""
+    """Returns (sandbox options, command prefix) to run as the image's user. Without a built image, a user namespace
+    imitates that user, because the files belong to whoever runs the tests."""
     if not is_real:
         return ["--unshare-user", "--uid", USER, "--gid", USER, "--cap-drop", "ALL"], []
     become = [f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--bounding-set=-all", "--pdeathsig=KILL"]
@@ -241,7 +240,7 @@ def _as_user(is_real: bool) -> tuple[list[str], list[str]]:
 
 
 def wait_until(what: str, why_not: Callable[[], str], timeout: float = PATIENCE_S) -> None:
-    """Ask until `why_not` has no more words; AssertionError with its last ones after `timeout` seconds."""
+    """Polls until `why_not` returns "". Raises AssertionError with its last message after `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while words := why_not():
         if time.monotonic() > deadline:
@@ -250,5 +249,5 @@ def wait_until(what: str, why_not: Callable[[], str], timeout: float = PATIENCE_
 
 
 def make_secrets(directory: Path) -> None:
-    """What secrets.sh makes, in `directory`/secrets."""
+    """Runs secrets.sh for `directory`/secrets."""
     subprocess.run(["sh", str(ROOT / "docker" / "secrets.sh"), str(directory / "secrets")], check=True)

@@ -1,7 +1,7 @@
 #!/bin/sh
-# debian_root.sh ROOT [PACKAGE,...]: a Debian root as debootstrap makes it, with the packages named.
+# `debian_root.sh ROOT [PACKAGE,...]` creates a Debian root with these packages.
 #
-# It has no settings of this machine but how it reaches the package mirrors. Needs root, and debootstrap.
+# It copies only this machine's settings for the package mirrors. It needs root and debootstrap.
 set -eu
 
 if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then

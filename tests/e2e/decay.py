@@ -1,12 +1,11 @@
-"""Money moves while disks, clocks, credentials and connections fail: `python -m tests.e2e.decay --minutes 10`, or
-`make decay`.
+"""Moves money while disks, clocks, credentials and connections fail (`make decay`).
 
-One fault after the other strikes while the clients of `kill.py` work. Nobody helps: a fault ends when its cause has
-gone, or at once, like a changed byte. Then the time is taken until all is well: every shard takes writes, every replica
-has caught up, no node refuses writes, and after damage the replicas of each shard have compared all their rows. The
-clients come to rest, and the bank is judged. Exit status 1 on any violation; the data of a failed run is kept.
+Faults strike one at a time while the clients of `kill.py` work, and no operator intervenes. Once a fault's cause is
+gone, the test measures the recovery: every shard must accept writes, every replica must catch up, and no node may
+refuse writes. After damage, each shard's replicas must also have compared all rows. Then the clients pause and the bank
+is checked. After a violation, the exit status is 1 and the data is kept.
 
-As root: one file system of its own is filled.
+It needs root, because it mounts and fills a small file system.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from tests.e2e.small_disk import filled, mounted
 from txstore.config.home import Home
 
 FAULT_S = 6.0
-HEALS_S = 60.0  # more is a violation
+HEALS_S = 60.0  # a slower recovery is a violation
 OVERLAP_S = 4
 DISK = "1500m"
 CONSTANTS = {"segment_bytes": 1_000_000, "compact_bytes": 1_000_000}
@@ -41,7 +40,7 @@ PAGE_BYTES = 4_096
 
 
 class DecayingCluster(ClockedCluster, FaultyCluster):
-    """Clocks that can be set, connections that can be cut, and clients that read the secret again when it changes."""
+    """Its clocks can be set, its connections can be cut, and its clients reread the secret when it changes."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, constants=CONSTANTS)
@@ -49,7 +48,7 @@ class DecayingCluster(ClockedCluster, FaultyCluster):
 
 
 def change_bytes(file: Path) -> None:
-    """One bit of every page, whether somebody uses the file or not."""
+    """Flips one bit in every page, even if the file is in use."""
     with file.open("r+b") as opened:
         for at in range(PAGE_BYTES // 2, file.stat().st_size, PAGE_BYTES):
             opened.seek(at)
@@ -59,7 +58,7 @@ def change_bytes(file: Path) -> None:
 
 
 class Decay(Conductor):
-    """Each fault strikes a node, or all, and returns when its cause has gone: (whom it struck, when that was)."""
+    """Each fault hits one node or all. It returns the affected nodes once its cause is gone."""
 
     def __init__(self, cluster: DecayingCluster, disk: Path, seed: int, rate: float) -> None:
         super().__init__(cluster, seed, rate)
@@ -77,14 +76,14 @@ class Decay(Conductor):
         }
 
     def change_stores(self, node: int) -> list[int]:
-        """The stores of its shards; then it is killed, for a running node reads little from the disk."""
+        """Kills the node and damages its shards' stores. A running node would read little from the disk."""
         self._kill(node)
         for file in (self.cluster.home(node) / "data" / "engines").glob("s*.db"):
             change_bytes(file)
         return [node]
 
     def hide_segment(self, node: int) -> list[int]:
-        """Of its journal, the newest. It must not run without it."""
+        """Hides the newest journal segment, without which the node must refuse to run."""
         self._kill(node)
         newest = max((self.cluster.home(node) / "data").glob("segment-*"))
         hidden = newest.rename(self.cluster.home(node) / newest.name)
@@ -98,7 +97,7 @@ class Decay(Conductor):
         return self.cluster.numbers
 
     def set_clocks(self, nodes: list[int]) -> list[int]:
-        """Ahead and back in turn, further each time."""
+        """Sets the clocks ahead and back in turn, further each time."""
         self._hours = -self._hours + (1 if self._hours <= 0 else -1)
         self.cluster.set_clocks(self._hours, *nodes)
         return nodes
@@ -109,14 +108,14 @@ class Decay(Conductor):
         return self.cluster.numbers
 
     def cut_off(self, node: int) -> list[int]:
-        """Clients still reach it."""
+        """Cuts the node off from the others. Clients can still reach it."""
         self.cluster.proxies.cut_off = node
         time.sleep(FAULT_S)
         self.cluster.proxies.cut_off = 0
         return [node]
 
     def _kill(self, node: int) -> None:
-        """Dead when this returns; it is started again a second later."""
+        """Kills the node and waits until it is dead. It restarts a second later."""
         process = self.cluster.processes[node]
         self.cluster.kill(node)
         process.wait()
@@ -135,7 +134,7 @@ class Decay(Conductor):
         return seen, time.monotonic()
 
     def _until_well(self, since: float, is_damaged: bool) -> str:
-        """What is still wrong when the time is over, or ""."""
+        """Waits for the recovery. Returns "", or the problem that remains at the deadline."""
         try:
             self.cluster.wait_ready(HEALS_S, caught_up=True)
         except NotReady as error:
@@ -172,7 +171,7 @@ def _is_compared(group: dict[str, Any], within_ms: float) -> bool:
 
 @contextmanager
 def decaying(directory: Path, seed: int, rate: float) -> Iterator[Decay]:
-    """A cluster on a small disk, with its clients at work."""
+    """Yields a conductor for a cluster on a small disk."""
     directory.mkdir(parents=True, exist_ok=True)
     with mounted(directory / "disk", DISK) as disk:
         cluster = DecayingCluster(disk / "home")
@@ -186,7 +185,7 @@ def decaying(directory: Path, seed: int, rate: float) -> Iterator[Decay]:
 
 
 def run(directory: Path, minutes: float, seed: int, rate: float) -> int:
-    """The exit status; prints a line per fault and a summary. Each fault strikes once at least."""
+    """Causes each fault at least once, prints a line for each and a summary, and returns the exit status."""
     print(f"{minutes:g} minutes, seed {seed}, data in {directory}\n{Round.HEADER}   healed", flush=True)
     violations, number, begun = 0, 0, time.monotonic()
     with decaying(directory, seed, rate) as decay:
@@ -206,7 +205,7 @@ def run(directory: Path, minutes: float, seed: int, rate: float) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.decay", description=__doc__)
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, default=None, help="of whom a fault strikes; printed, random by default")
+    parser.add_argument("--seed", type=int, default=None, help="selects the affected nodes; random by default")
     parser.add_argument("--rate", type=float, default=60.0, help="transfers a second, over all clients")
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="txstore-decay-"))

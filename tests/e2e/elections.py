@@ -1,7 +1,7 @@
-"""What the nodes' status tells of leaders: who leads since when, how often an epoch rose, whether leaders are spread.
+"""Reads leaders and elections from the cluster's status.
 
-An epoch that rises is an election, or the attempt at one. Terms of shards rise by one; a ballot of a coordinator group
-is its number with the node's.
+Each rise of an epoch is an election or an attempt at one. A shard's term rises by one. A coordinator group's ballot
+combines such a counter with the node's number.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ Status = dict[str, Any]
 
 
 def leaders(status: Status) -> dict[str, int]:
-    """Group -> the node that leads it, 0 if none does."""
+    """Returns each group's leader, or 0 if it has none."""
     return {group["group"]: number_of(group["leader"] or 0) for group in status["groups"]}
 
 
 def preferred(status: Status) -> dict[str, int]:
-    """Group -> the node that should lead it."""
+    """Returns each group's preferred leader."""
     return {group["group"]: group["members"][0] for group in status["groups"]}
 
 
 def epochs(status: Status) -> dict[str, int]:
-    """Group -> a number that rises by one with each election."""
+    """Returns a number for each group that rises by one per election."""
     return {
         group["group"]: number_of_ballot(group["epoch"]) if group["group"][0] == "c" else group["epoch"]
         for group in status["groups"]
@@ -39,12 +39,12 @@ def number_of_ballot(ballot: int) -> int:
 
 
 def risen(before: dict[str, int], after: dict[str, int]) -> dict[str, int]:
-    """Group -> elections between the two, of groups that had any."""
+    """Counts the elections between two readings, for the groups that had any."""
     return {group: after[group] - epoch for group, epoch in before.items() if after.get(group, epoch) > epoch}
 
 
 def leads_at(status: Status, group: str, since: float) -> float | None:
-    """When (seconds of the wall clock) somebody first began to serve as the group's leader after `since`."""
+    """Returns the first wall-clock time after `since` at which a leader of the group began to serve."""
     began = [
         change["at_ms"] / 1000
         for change in status["changes"]
@@ -54,14 +54,17 @@ def leads_at(status: Status, group: str, since: float) -> float | None:
 
 
 def misplaced(status: Status) -> dict[str, int]:
-    """Group -> its preferred leader, of groups that another one leads, or nobody."""
+    """Returns the preferred leader of each group that it does not lead."""
     led = leaders(status)
     return {group: node for group, node in preferred(status).items() if led[group] != node}
 
 
 def spread(cluster: LocalCluster, seconds: float, most_s: float) -> int:
-    """Wait until each group is led by its preferred leader. What is not given back by itself within `seconds` (after a
-    few losses the stand-ins wait long) is asked for; how many groups were. NotReady after `most_s`."""
+    """Waits until each group has its preferred leader, and raises NotReady after `most_s`.
+
+    Rebalancing slows down after several failures, so after `seconds` it transfers the remaining groups by hand. Returns
+    how many it transferred.
+    """
     begun, asked = time.monotonic(), 0
     while wrong := misplaced(cluster.status()):
         if time.monotonic() - begun > most_s:

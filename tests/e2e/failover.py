@@ -1,17 +1,15 @@
-"""How long a lost leader is missed: `python -m tests.e2e.failover --rounds 50 --minutes 10` (`make failover`).
+"""Measures failover time: `python -m tests.e2e.failover --rounds 50 --minutes 10` (`make failover`).
 
-Each round, under load, loses the node that leads the measured groups, by kill -9 and by SIGSTOP in turn, and times the
-way to the next acknowledged write that was begun after the loss: of a row on a shard that it led (`shard`), and of a
-transfer of two shards, that one among them, which a coordinator group that it led has to decide (`transfer`). These
-write through the nodes that are left. Beside them, not judged, stands what clients see that know all nodes: the slowest
-of three that write under a key (`keyed`), and of three that do not (`bare`). Then the node comes back, is caught up and
-leads what it led, and every row is compared with what the writers were told. After the rounds: full load without a
-fault, in which nobody should need an election.
+Under load, each round removes a node, alternately with kill -9 and SIGSTOP. It times the first acknowledged writes that
+began after that, through the remaining nodes. `shard` writes a row on a shard that the node led. `transfer` writes that
+shard and another, and is decided by a coordinator group that the node led. Two more figures have no bar: the slowest of
+three clients that use all nodes, with keys (`keyed`) and without (`bare`). The node then returns, catches up and
+regains its groups, and every row is compared with the writers' results. After the rounds, full load without faults
+should cause no election.
 
-Shares of the slower write, by the nodes' own words on one machine's clock: `election`, from the loss until all that
-it needs of the lost node is led and served anew; `recovery`, from then until its gateway answers (it, and those before
-it, wait for locks of the lost node's transactions); `client`, until the client has the answer. What a client loses on
-the lost node itself is seen in `keyed` and `bare`. Exit status 1 when a bound is missed or a row is wrong.
+The nodes' traces split the slower write into three parts. `election` lasts until all groups that it needs serve again.
+`recovery` lasts until its gateway replies, and is spent waiting for the lost node's locks. `client` lasts until the
+reply arrives. The exit status is 1 if a bar is missed or a row is wrong.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ SAMPLE_S, SAY_S = 0.5, 60.0
 
 
 class Failover:
-    """One cluster, its load, and the probes; the clients in two processes of their own."""
+    """Runs one cluster, with the load and the probes in two separate processes."""
 
     def __init__(self, directory: Path, seed: int, rate: float) -> None:
         self.rng, self.rate = Random(seed), rate
@@ -91,7 +89,7 @@ class Failover:
     # -- one round
 
     def round(self, number: int) -> Round:
-        """Lose a node, time the way back, bring it back, compare."""
+        """Removes a node, times the recovery, brings the node back and checks the rows."""
         action = KILL if number % 2 else STOP
         seen = Round(number, action, self._aim(number))
         self.board.aim = seen.aim
@@ -108,7 +106,7 @@ class Failover:
         return seen
 
     def _aim(self, number: int) -> Aim:
-        """Each node in its turn, as each action: two times three rounds."""
+        """Picks the nodes in turn, so that six rounds cover each node with both faults."""
         victim = self.cluster.numbers[(number - 1) % len(self.cluster.numbers)]
         led = elections.leaders(self.cluster.status())
         shards = {int(group[1:]): node for group, node in led.items() if group[0] == "s" and group != "s0"}
@@ -147,7 +145,7 @@ class Failover:
             time.sleep(0.01)
 
     def _share(self, seen: Round, lost: Moment, write: Write) -> None:
-        """Where the time of this write went; nothing is noted if the nodes do not tell all of it."""
+        """Splits this write's time into its parts. It records nothing if the nodes' reports are incomplete."""
         survivors = [node for node in self.cluster.numbers if node != seen.aim.victim]
         with self.cluster.client(*survivors) as client:
             steps = client.trace(write.id, timeout=10).steps
@@ -175,7 +173,7 @@ class Failover:
             seen.violations.append(str(error))
 
     def _rest(self) -> list[str]:
-        """All clients come to rest, and every row is what they were told; what is wrong, in words."""
+        """Pauses the clients, compares every row with their results, and returns the violations."""
         wrong = [] if self.board.pause(REST_S) else [f"not every client had its answers after {REST_S} s"]
         self.told.catch_up(60)
         query = bank.read_request((bank.READ_ACCOUNTS, []), (bank.READ_COUNTERS, []))
@@ -187,7 +185,7 @@ class Failover:
     # -- no fault
 
     def calm(self, minutes: float) -> Calm:
-        """Full load; every epoch that rises is counted."""
+        """Runs full load and counts the elections."""
         elections.spread(self.cluster, SPREAD_S, READY_S)
         before = last = elections.epochs(self.cluster.status())
         self.board.rate.value = FULL
@@ -206,7 +204,7 @@ class Failover:
         return Calm(minutes, elections.risen(before, after), writes, statistics.mean(loads), wrong)
 
     def _sample(self, last: dict[str, int], passed: float) -> dict[str, int]:
-        """The epochs now; says which rose."""
+        """Returns the current epochs, and prints those that rose."""
         try:
             now = elections.epochs(self.client.status())
         except StoreError as error:
@@ -221,14 +219,14 @@ class Failover:
 
 
 class Moment(NamedTuple):
-    """`at` by the monotonic clock, `wall` by the wall clock; seconds."""
+    """`at` is monotonic time and `wall` is wall-clock time, both in seconds."""
 
     at: float
     wall: float
 
 
 def play(failover: Failover, rounds: int) -> list[Round]:
-    """The rounds, each printed when it is over."""
+    """Plays the rounds, and prints each one when it ends."""
     played = []
     print(Round.HEADER, flush=True)
     for number in range(1, rounds + 1):
@@ -241,7 +239,7 @@ def play(failover: Failover, rounds: int) -> list[Round]:
 
 
 def run(directory: Path, rounds: int, minutes: float, seed: int, rate: float) -> int:
-    """The exit status; prints a line per round, a summary, and what full load did."""
+    """Prints each round, a summary and the result of the full load. Returns the exit status."""
     print(f"{rounds} rounds, seed {seed}, data in {directory}, load average {os.getloadavg()[0]:.2f}", flush=True)
     with Failover(directory, seed, rate) as failover:
         played = play(failover, rounds)
@@ -253,7 +251,7 @@ def run(directory: Path, rounds: int, minutes: float, seed: int, rate: float) ->
             violations += calm.violations
             missed += calm.missed()
             print(calm.line(), flush=True)
-        print(f"told: {dict(sorted(failover.told.counted.items()))}")
+        print(f"outcomes: {dict(sorted(failover.told.counted.items()))}")
         for why, count in failover.told.refused.most_common(12):
             print(f"  {count} x {why}")
     print(f"{len(violations)} violations")
@@ -265,9 +263,9 @@ def run(directory: Path, rounds: int, minutes: float, seed: int, rate: float) ->
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.failover", description=__doc__)
     parser.add_argument("--rounds", type=int, default=50)
-    parser.add_argument("--minutes", type=float, default=10.0, help="of full load without a fault")
-    parser.add_argument("--seed", type=int, default=None, help="of shards and amounts; printed, random by default")
-    parser.add_argument("--rate", type=float, default=FULL, help="of the load in the rounds, writes a second in all")
+    parser.add_argument("--minutes", type=float, default=10.0, help="duration of full load without a fault")
+    parser.add_argument("--seed", type=int, default=None, help="selects shards and amounts; random by default")
+    parser.add_argument("--rate", type=float, default=FULL, help="total writes per second during the rounds")
     parser.add_argument("--directory", type=Path, default=None, help="where the cluster's data goes; a new one in /tmp")
     options = parser.parse_args()
     directory = options.directory or Path(tempfile.mkdtemp(prefix="txstore-failover-"))

@@ -1,8 +1,8 @@
-"""What is done to the nodes, and to which: kill -9, or SIGSTOP and ten seconds later SIGCONT.
+"""Kills nodes with kill -9, or stops them for ten seconds with SIGSTOP.
 
-Four aims, in turn: a random node, the leader of `c1`, the leader of a shard that takes part in a running transfer,
-and all nodes at once. Right before a SIGCONT a read is sent over a connection that was open before the stop: it is
-the first thing that the node, which still believes what it believed, can answer.
+The targets take turns: a random node, the leader of `c1`, the leader of a shard in a running transfer, and all nodes.
+Just before SIGCONT, a read is sent over a connection that was opened before the stop. It is the first request that the
+node sees while its view of the cluster is still outdated.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Fault(NamedTuple):
         return f"{self.action}, {self.aim}"
 
 
-# In an order whose first three are the most different, for those who run only three.
+# The first three differ the most, because short runs use only three.
 TURNS = (
     Fault(KILL, TWO_PHASE),
     Fault(STOP, ORACLE),
@@ -52,13 +52,13 @@ TURNS = (
 
 
 class Strike:
-    """Carries faults out on one cluster. `leader(group)`: the node that leads it now, as far as is known, or 0."""
+    """Applies faults to one cluster. `leader(group)` returns the last known leader, or 0."""
 
     def __init__(self, cluster: LocalCluster, board: Board, rng: Random, leader: Callable[[str], int]) -> None:
         self.cluster, self.board, self.rng, self.leader = cluster, board, rng, leader
 
     def targets(self, aim: str) -> list[int]:
-        """The nodes that are hit; for a 2PC leader it waits for a transfer to be under way."""
+        """Chooses the nodes to hit. For a 2PC leader, it waits until a transfer is running."""
         if aim == ALL:
             return list(self.cluster.numbers)
         if aim == RANDOM:
@@ -68,7 +68,7 @@ class Strike:
         return [self._leader_of_running()]
 
     def _leader_of_running(self) -> int:
-        """The leader of the debited shard of a transfer that began within the last millisecond or so."""
+        """Returns the leader of the debited shard of a transfer that began about a millisecond ago."""
         deadline = time.monotonic() + 5
         before = list(self.board.running)
         while time.monotonic() < deadline:
@@ -82,21 +82,21 @@ class Strike:
         return self.rng.choice(self.cluster.numbers)
 
     def kill(self, nodes: list[int]) -> float:
-        """kill -9; returns when (monotonic seconds)."""
+        """Kills the nodes and returns the monotonic time."""
         at = time.monotonic()
         for node in nodes:
             self.cluster.kill(node)
         return at
 
     def stop(self, nodes: list[int]) -> list[ReadyRead]:
-        """SIGSTOP; the connections for the reads at SIGCONT are opened before."""
+        """Opens a connection to each node for the read at SIGCONT, and then sends SIGSTOP."""
         reads = [ReadyRead(self.cluster, self.board, node) for node in nodes]
         for node in nodes:
             self.cluster.pause(node)
         return reads
 
     def go_on(self, nodes: list[int], reads: list[ReadyRead]) -> None:
-        """SIGCONT, with a read in the socket of each node just before."""
+        """Puts a read into each node's socket, and then sends SIGCONT."""
         for read in reads:
             read.send()
         for node in nodes:
@@ -104,7 +104,7 @@ class Strike:
 
 
 class ReadyRead:
-    """A connection to one node over which a snapshot read goes out in the moment before SIGCONT."""
+    """Sends a snapshot read to one node just before SIGCONT."""
 
     def __init__(self, cluster: LocalCluster, board: Board, node: int) -> None:
         host, _, port = cluster.addresses[node].rpartition(":")
@@ -113,7 +113,7 @@ class ReadyRead:
         self.connection = run(Connection.open(Threads(), (host, int(port)), cluster.secret, 2.0))
 
     def send(self) -> None:
-        """Ask now, judge in a thread when the answer comes (an error or silence shows nothing old)."""
+        """Sends the read, and checks the reply in a thread. An error or silence is fine, because it is not stale."""
         judge = self.freshness.note()
         call = Call(1, bank.read_request(*Freshness.QUERIES, timeout_ms=5000))
         run(self.connection.send(msgspec.msgpack.encode(call), 2.0))

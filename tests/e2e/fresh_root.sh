@@ -1,6 +1,6 @@
 #!/bin/sh
-# A Debian root of its own, as debootstrap makes it, with make and nothing else that this project needs: what is missing
-# is named, with exit 2 and nothing changed; the named lines bring it; then `make up` and `make test` work.
+# Tests the installation in a new Debian root that has only make. Each missing package must be named, with exit code 2
+# and no changes. Once they are installed, `make up` and `make test` must work.
 #
 #   fresh_root.sh [TARGET...]    make targets to run at the end instead of `test`
 set -eu
@@ -11,14 +11,14 @@ chmod 755 "$root"
 output=$root/output
 
 leave() {
-    # Whatever broke off, the cluster of this root does not stay.
+    # Stop this root's cluster, however the script ends.
     [ ! -e "$root/srv/txstore/var/up.pid" ] || kill "$(cat "$root/srv/txstore/var/up.pid")" 2>/dev/null || true
     rm -rf --one-file-system "$root"
 }
 trap leave EXIT
 
-# inside COMMAND: with the root as its whole file system, and no setting of this machine but how the mirrors are reached.
-# No chroot: a process in one may make no user namespace, and so the tests no sandbox. What is mounted goes with it.
+# `inside COMMAND` runs a command in the root, with only this machine's settings for the mirrors. It avoids chroot,
+# which forbids the user namespaces that the tests' sandboxes need. The mounts disappear when the command ends.
 inside() {
     unshare --mount sh -euc '
         mount --bind "$0" "$0"
@@ -34,7 +34,7 @@ inside() {
 
 step() { printf '\n== %s\n' "$1"; }
 
-# refuses COMMAND WORDS: it exits with 2, says the words and has made no environment.
+# `refuses COMMAND WORDS` checks that the command exits with 2, prints the words, and creates no .venv.
 refuses() {
     step "$1 names: $2"
     status=0
@@ -69,7 +69,7 @@ for _ in $(seq 240); do
 done
 kill -INT "$(cat "$root/srv/txstore/var/up.pid")" || true
 wait
-# The number may soon be another process's.
+# Another process may soon reuse the pid.
 rm -f "$root/srv/txstore/var/up.pid"
 cat "$output"
 grep -q "txstore is ready" "$output" && grep -q "txstore has ended" "$output"

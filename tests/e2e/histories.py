@@ -1,10 +1,8 @@
-"""The self-check's workloads on real processes under faults: `python -m tests.e2e.histories --rounds N`, or
-`make histories`.
+"""Runs the self-check's workloads on real processes under faults (`make histories`).
 
-Each round lets all workloads run while one fault after the other strikes: kill -9, SIGSTOP, all nodes at once, messages
-between nodes dropped, delayed and repeated (`proxy.py`), clocks of single nodes hours off (libfaketime). Then the
-product's checker judges what clients were told. Exit status 1 when it finds an anomaly, or a workload in which nothing
-happened; the data of a failed run is kept.
+In each round, all workloads run while the faults strike in turn: kill -9 of one node or all, SIGSTOP, dropped, delayed
+and repeated messages (`proxy.py`), and a clock that is hours off (libfaketime). The product's checker then checks the
+clients' history. If it finds an anomaly, or a workload committed nothing, the exit status is 1 and the data is kept.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ FAULT_S, CALM_S, STOP_S = 2.0, 1.0, 3.0
 
 
 class FaultyCluster(LocalCluster):
-    """Nodes dial each other through proxies; each may have a clock of its own. Clients dial the nodes themselves."""
+    """Nodes reach each other through proxies, and each can have its own clock. Clients connect directly."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
@@ -52,7 +50,7 @@ class FaultyCluster(LocalCluster):
         self.proxies = Proxies(fronts, backs)
 
     def wrapper_of(self, node: int) -> Sequence[str]:
-        """`env` becomes the node, so the process id stays."""
+        """`env` execs the node, so the pid stays the same."""
         if not self.hours[node]:
             return self.wrapper
         clock = [f"FAKETIME={self.hours[node]:+d}h", "FAKETIME_DONT_FAKE_MONOTONIC=1", f"LD_PRELOAD={library()}"]
@@ -64,7 +62,7 @@ def _port(address: str) -> int:
 
 
 class Nemesis:
-    """The faults, each a few seconds; at the end of each all nodes run, and messages go their way."""
+    """Causes faults of a few seconds each. After each one, all nodes run and messages flow normally."""
 
     def __init__(self, cluster: FaultyCluster, tell: Callable[[str], None]) -> None:
         self.cluster, self.tell, self.rng = cluster, tell, Random()
@@ -81,11 +79,11 @@ class Nemesis:
 
     @property
     def turn_s(self) -> float:
-        """The time that all of them take, about."""
+        """Estimates the time that all faults take."""
         return len(self.faults) * (FAULT_S + CALM_S) + 2
 
     def strike(self) -> None:
-        """Each once."""
+        """Causes each fault once."""
         for name, fault in self.faults.items():
             self.tell(name)
             fault()
@@ -113,7 +111,7 @@ class Nemesis:
         self.cluster.proxies.weather = FAIR
 
     def set_clock(self) -> None:
-        """Of one node, in its next life; another one that was off goes right again."""
+        """Restarts one node with a wrong clock, and corrects any other node's clock."""
         node = self._anybody()
         for other in self.cluster.numbers:
             was, self.cluster.hours[other] = self.cluster.hours[other], 0
@@ -131,7 +129,7 @@ class Nemesis:
 
 @contextmanager
 def faulty_cluster(directory: Path) -> Iterator[FaultyCluster]:
-    """Ready; no node may have ended by itself when it is done with."""
+    """Yields a ready cluster. At the end, it asserts that no node exited unexpectedly."""
     cluster = FaultyCluster(directory)
     cluster.proxies.start()
     try:
@@ -145,7 +143,7 @@ def faulty_cluster(directory: Path) -> Iterator[FaultyCluster]:
 
 
 def one_round(cluster: FaultyCluster, clients: int, tell: Callable[[str], None]) -> list[Finding]:
-    """The workloads for as long as all faults take."""
+    """Runs the workloads for as long as all faults take."""
     nemesis = Nemesis(cluster, tell)
     found: list[Finding] = []
     begun = threading.Event()
@@ -164,7 +162,7 @@ def one_round(cluster: FaultyCluster, clients: int, tell: Callable[[str], None])
 
 
 def failures(findings: Sequence[Finding]) -> list[str]:
-    """In words."""
+    """Returns a message for each workload that is not OK."""
     return [
         "\n".join([f"{each.workload}: {each.state}: {each.words}", *each.anomalies])
         for each in findings
@@ -173,7 +171,7 @@ def failures(findings: Sequence[Finding]) -> list[str]:
 
 
 def summary(findings: Sequence[Finding]) -> str:
-    """How many transactions of each workload had which outcome."""
+    """Counts each workload's transactions by outcome."""
     counts = [f"{each.workload} {each.happened}/{each.did_not_happen}/{each.unknown}" for each in findings]
     return f"happened/did not/unknown: {', '.join(counts)}"
 

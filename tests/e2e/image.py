@@ -1,9 +1,9 @@
-"""docker/Dockerfile without an engine: read, and done in a directory. `python -m tests.e2e.image ROOTS` builds.
+"""Builds docker/Dockerfile in a directory, without Docker: `python -m tests.e2e.image ROOTS`.
 
-Each stage is a directory that begins as a copy of its base and in which RUN and COPY are carried out; `debian:…` is a
-fresh root of debootstrap. The context is what Dockerfile.dockerignore lets through, as for an engine.
+Each stage is a directory that starts as a copy of its base, in which RUN and COPY are executed. `debian:…` is a new
+root from debootstrap. Dockerfile.dockerignore filters the context, as it does for Docker.
 
-*Invariant*: an instruction, or a form of one, that is not known here is refused, never passed over.
+*Invariant*: an unsupported instruction or form is refused, never skipped.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PLAIN = ("RUN", "COPY", "WORKDIR", "ENV", "USER", "STOPSIGNAL", "CMD")
 
 @dataclass
 class Stage:
-    """Its base (an image, or an earlier stage's name), and what is done: (instruction, arguments)."""
+    """`base` is an image or an earlier stage, and each step is (instruction, arguments)."""
 
     base: str
     name: str
@@ -36,7 +36,7 @@ class Stage:
 
 @dataclass
 class Settings:
-    """What the steps of a stage so far say about whoever runs in it."""
+    """Holds the runtime settings that a stage's steps have made so far."""
 
     environment: dict[str, str] = field(default_factory=dict)
     workdir: str = "/"
@@ -58,7 +58,7 @@ class Settings:
 
 
 def parse(text: str) -> list[Stage]:
-    """The stages of a Dockerfile; ValueError for what is not known here."""
+    """Returns the stages of a Dockerfile. Raises ValueError for an unsupported instruction."""
     stages: list[Stage] = []
     lines = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
     for line in "\n".join(lines).replace("\\\n", " ").splitlines():
@@ -74,7 +74,7 @@ def parse(text: str) -> list[Stage]:
 
 
 def settings_of(stages: list[Stage], stage: Stage) -> Settings:
-    """What a container of the stage begins with."""
+    """Returns the settings with which a container of this stage starts."""
     base = next((each for each in stages if each.name == stage.base), None)
     settings = settings_of(stages, base) if base else Settings()
     for name, arguments in stage.steps:
@@ -83,7 +83,7 @@ def settings_of(stages: list[Stage], stage: Stage) -> Settings:
 
 
 def is_ignored(path: str, patterns: list[str]) -> bool:
-    """Does .dockerignore keep `path` (relative to the context) from the engine? The last pattern that fits decides."""
+    """Returns whether .dockerignore excludes this relative path. The last matching pattern decides."""
     ignored, parts = False, path.split("/")
     for pattern in patterns:
         bare = pattern.removeprefix("!")
@@ -96,7 +96,7 @@ def is_ignored(path: str, patterns: list[str]) -> bool:
 
 
 def context_files(context: Path = ROOT) -> list[str]:
-    """What the engine would be sent, relative to the context."""
+    """Returns the relative paths of the files that Docker would receive."""
     lines = (DOCKERFILE.with_name("Dockerfile.dockerignore")).read_text().splitlines()
     patterns = [line.strip() for line in lines if line.strip() and not line.startswith("#")]
     tops = {pattern.removeprefix("!").split("/")[0] for pattern in patterns if pattern.startswith("!")}
@@ -108,7 +108,7 @@ def context_files(context: Path = ROOT) -> list[str]:
 
 
 def copy_from_context(arguments: str, workdir: str, root: Path) -> None:
-    """COPY SOURCE… TARGET out of the context; ValueError when a source is not in it."""
+    """Executes COPY SOURCE… TARGET. Raises ValueError if a source is not in the context."""
     *sources, target = arguments.split()
     files = context_files()
     for source in sources:
@@ -129,13 +129,13 @@ class Builder:
         self.roots, self.stages = roots, parse(DOCKERFILE.read_text())
 
     def build(self) -> Path:
-        """The root directory of the last stage."""
+        """Builds all stages and returns the root directory of the last."""
         for number, stage in enumerate(self.stages):
             root = self.roots / (stage.name or str(number))
             print(f"== FROM {stage.base}{f' AS {stage.name}' if stage.name else ''}", flush=True)
             self._begin(stage, root)
             settings = settings_of(self.stages, Stage(stage.base, ""))
-            (root / "etc/hosts").touch()  # an engine makes it, to put its own over it
+            (root / "etc/hosts").touch()  # Docker creates this file as a mount point
             for name, arguments in stage.steps:
                 print(f"-- {name} {' '.join(arguments.split())}", flush=True)
                 settings.take(name, arguments)
@@ -164,8 +164,8 @@ class Builder:
 
 
 def inside(root: Path, settings: Settings) -> list[str]:
-    """A command prefix: root, as RUN has it, and nothing of this machine but whom it trusts as a mirror."""
-    trusted = "/dev/certificates"  # a place that is not of the image
+    """Returns the command prefix for RUN, which sees nothing of this machine except its certificates."""
+    trusted = "/dev/certificates"  # this path does not end up in the image
     variables = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive", "PIP_CERT": trusted}
     given = [part for pair in (variables | settings.environment).items() for part in ("--setenv", *pair)]
     places = ["--bind", str(root), "/", "--proc", "/proc", "--dev", "/dev", "--chdir", settings.workdir]

@@ -1,6 +1,6 @@
 #!/bin/sh
-# docker/Dockerfile carried out in a Debian root of debootstrap, and then the composition's commands run in what came out.
-# An engine is not needed; root and debootstrap are.
+# Builds docker/Dockerfile in a Debian root, and runs the compose services in the result. It needs root and debootstrap,
+# but not Docker.
 set -eu
 
 checkout=$(cd "$(dirname "$0")/../.." && pwd)

@@ -1,10 +1,10 @@
-"""Money moves while nodes are killed: `python -m tests.e2e.kill --rounds N` (`make kill N=100`).
+"""Moves money while nodes are killed: `python -m tests.e2e.kill --rounds N` (`make kill N=100`).
 
-Each round: clients move money, one fault strikes (`faults.py`), the way back is timed, the clients come to rest, and
-the bank is judged on one snapshot (`proof.py`). Exit status 1 on any violation; the data of a failed run is kept.
+In each round, one fault strikes (`faults.py`) and the recovery is timed. The clients then pause, and the bank is
+checked on one snapshot (`proof.py`). After a violation, the exit status is 1 and the data is kept.
 
-*Measured*: `transfer` and `shards`, the time from a kill -9 until a transfer, and until a write on the slowest shard,
-that was begun after it is acknowledged. The bars on `shards` hold in `main`, not where three rounds run in the suite.
+`transfer` is the time from a kill -9 until a transfer that began after it is acknowledged. `shards` is the same for a
+write on the slowest shard. Its bars apply in `main`, but not to the three rounds in the test suite.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ CALM_S, AFTER_S = 1.0, 0.7
 
 @dataclass
 class Round:
-    """What one round showed. Seconds, milliseconds and counts; `back` only for kills."""
+    """Holds the results of one round. Only kills have recovery times."""
 
     number: int
     fault: faults.Fault | str
@@ -72,7 +72,7 @@ class Round:
 
 
 class Conductor:
-    """Runs rounds on a cluster that it starts and ends, with its clients in two processes of their own."""
+    """Starts a cluster and two client processes, and plays rounds on them."""
 
     def __init__(self, cluster: LocalCluster, seed: int, rate: float) -> None:
         self.rng = Random(seed)
@@ -151,7 +151,7 @@ class Conductor:
         return seen
 
     def _strike(self, number: int, fault: faults.Fault) -> tuple[Round, float]:
-        """(the round, the time from which a majority stood for good)."""
+        """Returns the round, and the time from which a majority was continuously available."""
         nodes = self.strike.targets(fault.aim)
         seen = Round(number, fault, nodes)
         if fault.action == faults.KILL:
@@ -177,7 +177,7 @@ class Conductor:
             seen.violations.append("service was not back 20 s after the kill")
 
     def wait_resolved(self, seen: Round) -> None:
-        """Nothing may stay in doubt when all is well and all clients rest."""
+        """Checks that no transaction stays in doubt while the cluster is healthy and the clients pause."""
         deadline = time.monotonic() + IN_DOUBT_MOST_MS / 1000
         count = -1
         while count and time.monotonic() < deadline:
@@ -190,7 +190,7 @@ class Conductor:
             seen.violations.append(f"{count} in doubt, {IN_DOUBT_MOST_MS} ms after the clients came to rest")
 
     def judge(self, seen: Round) -> None:
-        """All reads on one snapshot: accounts, each client's part of the ledger since the last round, its size."""
+        """Checks the accounts, the new ledger entries and the ledger's size on one snapshot."""
         self.collector.catch_up()
         seen.transfers = self.collector.transfers
         parts = [(bank.READ_LEDGER, [low, (client + 1) * bank.NUMBERS_PER_CLIENT])
@@ -224,7 +224,7 @@ class Conductor:
 
 
 def play(directory: Path, rounds: int, seed: int, rate: float) -> Iterator[Round]:
-    """One cluster, `rounds` rounds, each yielded when it is judged."""
+    """Plays the rounds on one cluster, and yields each after checking it."""
     with Conductor(LocalCluster(directory), seed, rate) as conductor:
         for number in range(1, rounds + 1):
             yield conductor.round(number, faults.TURNS[(number - 1) % len(faults.TURNS)])
@@ -232,7 +232,7 @@ def play(directory: Path, rounds: int, seed: int, rate: float) -> Iterator[Round
 
 
 def summary(rounds: list[Round]) -> tuple[str, list[str]]:
-    """The figures of all rounds, and which bars they miss."""
+    """Returns a summary of all rounds, and the missed bars."""
     back = [seen.shards_back_s for seen in rounds if seen.shards_back_s is not None]
     if not back:
         return "no kill -9 in these rounds", []
@@ -249,7 +249,7 @@ def summary(rounds: list[Round]) -> tuple[str, list[str]]:
 
 
 def run(directory: Path, rounds: int, seed: int, rate: float, bars: bool) -> int:
-    """The exit status; prints a line per round and a summary."""
+    """Prints each round and a summary, and returns the exit status."""
     print(f"{rounds} rounds, seed {seed}, data in {directory}\n{Round.HEADER}", flush=True)
     played = []
     for seen in play(directory, rounds, seed, rate):
@@ -268,7 +268,7 @@ def run(directory: Path, rounds: int, seed: int, rate: float, bars: bool) -> int
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.kill", description=__doc__)
     parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--seed", type=int, default=None, help="of targets and amounts; printed, random by default")
+    parser.add_argument("--seed", type=int, default=None, help="selects targets and amounts; random by default")
     parser.add_argument("--rate", type=float, default=60.0, help="transfers a second, over all clients")
     parser.add_argument("--directory", type=Path, default=None, help="where the cluster's data goes; a new one in /tmp")
     options = parser.parse_args()

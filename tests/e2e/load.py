@@ -1,4 +1,4 @@
-"""A little of everything on a small bank, for pages that show it: transfers, reads, a refusal now and then."""
+"""Gives the admin's pages something to show: transfers, reads and occasional aborts on a small bank."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def transfer(client: Cluster, source: int, target: int) -> Any:
 
 
 class Load:
-    """`threads` clients at work between `start` and `stop`; what fails on the way is no matter."""
+    """Runs `threads` clients between `start` and `stop`, and ignores their errors."""
 
     def __init__(self, cluster: LocalCluster, threads: int = 3) -> None:
         self._cluster = cluster

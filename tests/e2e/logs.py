@@ -1,15 +1,14 @@
-"""The logs of a cluster's programs, as a test reads them."""
+"""Searches the logs of a cluster's programs for unexpected errors."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-# A trace of Python; or what the programs say of a fault that nobody foresaw.
 SIGNS = ("Traceback (most recent call last)", "Internal Server Error", "CRITICAL")
 
 
 def faults(directory: Path) -> list[str]:
-    """`file: line` of every sign of a fault in the logs of a home."""
+    """Returns `file: line` for each sign of an unexpected error in a home's logs."""
     logs = [*directory.glob("logs/*"), *directory.glob("nodes/*/log*")]
     assert logs, f"there are no logs in {directory}"
     return [

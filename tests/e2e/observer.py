@@ -1,7 +1,4 @@
-"""What the conductor of a kill test knows while it runs: what clients reported, who leads, what is in doubt.
-
-*Left out*: judging the ledger (`proof.py`).
-"""
+"""Collects the clients' reports, the leaders and the in-doubt transactions during a kill test."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ IN_DOUBT_MOST_MS = 5000
 
 
 class Collector(threading.Thread):
-    """Empties the board's queue. Its lists only grow within a round; `new_round` starts them afresh."""
+    """Drains the board's queue into lists that grow until `new_round` resets them."""
 
     def __init__(self, board: Board) -> None:
         super().__init__(name="collector", daemon=True)
@@ -47,10 +44,10 @@ class Collector(threading.Thread):
             self.handled += 1
 
     def catch_up(self, timeout: float = 10) -> None:
-        """Until everything that was told is in the lists; AssertionError if it does not come."""
+        """Waits until all reports have arrived, or raises AssertionError."""
         deadline = time.monotonic() + timeout
         while self.handled < self.board.told.value:
-            assert time.monotonic() < deadline, "a client process ended with something untold"
+            assert time.monotonic() < deadline, "a client process ended before it sent all reports"
             time.sleep(0.01)
 
     def _on_transfer(self, moved: Transfer) -> None:
@@ -74,17 +71,17 @@ class Collector(threading.Thread):
         self.counted["standby answered"] += answered
 
     def counter_bounds(self, shard: int) -> tuple[int, int]:
-        """The least and the most that the shard's counter can be, from what its probe was told."""
+        """Returns the lowest and highest counter value that fit the probe's results."""
         happened = self.probed[shard, HAPPENED]
         return happened, happened + self.probed[shard, UNKNOWN]
 
     def transfer_back_s(self, since: float) -> float | None:
-        """Seconds from `since` to the first acknowledgement of a transfer begun after it; None: none yet."""
+        """Returns the seconds until a transfer that began after `since` was first acknowledged, or None."""
         ends = [moved.ended for moved in list(self.transfers) if moved.begun >= since and moved.answer == COMMITTED]
         return min(ends) - since if ends else None
 
     def shards_back_s(self, since: float, shards: int) -> float | None:
-        """The same for writes on each shard: the slowest shard's first; None while one has none."""
+        """Returns the seconds until every shard acknowledged a write that began after `since`, or None."""
         first: dict[int, float] = {}
         for shard, begun, ended in list(self.writes):
             if begun >= since:
@@ -120,9 +117,10 @@ class Observer(threading.Thread):
         return self.leaders.get(group, 0)
 
     def in_doubt(self, since: float, majority_at: float) -> tuple[int, list[str]]:
-        """(the greatest age in milliseconds seen from `since` on, what was too old).
+        """Returns the highest in-doubt age in milliseconds since `since`, and the violations.
 
-        What was left in doubt while no majority stood has IN_DOUBT_MOST_MS from `majority_at` on to be resolved."""
+        Transactions from a time without a majority get IN_DOUBT_MOST_MS after `majority_at` to be resolved.
+        """
         ages = [(at, oldest) for at, count, oldest in self.ages if at >= since and count]
         judged_from = majority_at + IN_DOUBT_MOST_MS / 1000
         late = [oldest for at, oldest in ages if oldest > IN_DOUBT_MOST_MS and at > judged_from]

@@ -1,4 +1,4 @@
-"""A plot as SVG: one panel a series, all over the same axis. Pure."""
+"""Plots series as SVG, with one panel per series over a common axis."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Series(NamedTuple):
 
 
 def plot(title: str, series: list[Series], x_name: str) -> str:
-    """The whole document."""
+    """Returns a complete SVG document."""
     height = TOP + PANEL * len(series) + 20
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',

@@ -1,10 +1,10 @@
-"""The judgement over the bank: transfers as the clients saw them, against one snapshot of accounts and ledger.
+"""Checks the transfers that the clients saw against one snapshot of accounts and ledger.
 
-*Invariants judged*: what was acknowledged stands in the ledger; what was refused does not; what had no answer agrees
-with its fate; the ledger holds nothing else, and of each transfer exactly what was asked; each balance is what it
-was plus its ledger entries; no two transfers share a commit timestamp.
+Acknowledged transfers must be in the ledger, refused ones must not, and unanswered ones must match their fate. The
+ledger must hold exactly the requested values and nothing else. Each balance must equal its old value plus its ledger
+entries, and no two transfers may share a commit timestamp.
 
-*Left out*: where the snapshot comes from (`kill.py`), and that it is not an old one (the readers of `clients.py`).
+`kill.py` takes the snapshot, and the readers in `clients.py` check that snapshots are fresh.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ COMMITTED, REFUSED, UNKNOWN, ABORTED, UNNAMED = "committed", "refused", "unknown
 
 
 class Transfer(NamedTuple):
-    """One transfer as its client saw it. Times are seconds of the machine's monotonic clock.
+    """Records a transfer as its client saw it. Times are monotonic seconds.
 
-    `answer`: COMMITTED, REFUSED (certainly did not happen) or UNKNOWN; then `fate` is COMMITTED or ABORTED as was
-    told by id, or UNNAMED where no id came back to ask by. `asked`: "fate" or "fence", by which it was learnt.
+    `answer` is COMMITTED, REFUSED (it certainly did not happen) or UNKNOWN. For UNKNOWN, `fate` is COMMITTED or
+    ABORTED, or UNNAMED if the client got no id. `asked` says whether "fate" or "fence" revealed it.
     """
 
     number: int
@@ -43,7 +43,7 @@ class Transfer(NamedTuple):
 
     @property
     def happened(self) -> bool | None:
-        """None: nobody can say (only without an id)."""
+        """Returns None if the outcome is unknown and there is no id."""
         told = self.fate if self.answer == UNKNOWN else self.answer
         return None if told == UNNAMED else told == COMMITTED
 
@@ -51,7 +51,7 @@ class Transfer(NamedTuple):
 def judge(
     before: dict[int, int], after: dict[int, int], ledger: Iterable[Entry], transfers: Iterable[Transfer]
 ) -> list[str]:
-    """Every violation, in words; [] when all holds. `before` and `after`: account -> balance."""
+    """Returns a message for each violation. `before` and `after` map accounts to balances."""
     entries = list(ledger)
     by_number = {transfer.number: transfer for transfer in transfers}
     return [
@@ -63,7 +63,7 @@ def judge(
 
 
 def _wrong_entries(entries: list[Entry], transfers: dict[int, Transfer]) -> list[str]:
-    """Entries that nobody asked for, that differ from what was asked, or that certainly did not happen."""
+    """Finds entries that are repeated, were not requested, differ from the request, or certainly did not happen."""
     found = []
     for number, count in Counter(entry.number for entry in entries).items():
         if count > 1:

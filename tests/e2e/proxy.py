@@ -1,9 +1,8 @@
-"""A TCP proxy before each node that knows frames: it drops, delays and repeats what nodes send to each other, whole
-messages at a time, as the cores have to bear it. Delayed ones are overtaken by later ones.
+"""Puts a TCP proxy in front of each node that drops, delays and repeats whole messages, as the cores must tolerate.
 
-Nodes know each other by the proxies' addresses and listen on their own, which clients dial. The handshake of a
-connection goes through as it is, and so does all that a node answers on it: what nodes say to each other goes the way
-of the dialler (nodes/network/transport.py).
+Later messages overtake delayed ones. Nodes connect to each other's proxies, and clients connect directly. The handshake
+and the return direction pass unchanged, because a node sends its messages only over connections that it opened
+(nodes/network/transport.py).
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ REPEATED_WITHIN_S = 0.2
 
 @dataclass(frozen=True)
 class Weather:
-    """Shares of messages; a delayed one comes up to `delay_s` later."""
+    """Gives the fraction of messages that each fault affects. A delay lasts up to `delay_s`."""
 
     dropped: float = 0.0
     repeated: float = 0.0
@@ -41,11 +40,11 @@ FAIR = Weather()
 
 
 class Proxies:
-    """One for each node, all on a loop in a thread of their own. At any time `weather` may be set, and `cut_off`: the
-    node that gets no message of the others, nor they of it."""
+    """Runs all proxies on one event loop in a thread. `weather` and `cut_off` may be set at any time. `cut_off` names a
+    node that can neither send to the others nor receive from them."""
 
     def __init__(self, fronts: Mapping[int, int], backs: Mapping[int, int]) -> None:
-        """Ports by node: where peers dial it, and where it listens."""
+        """`fronts` has the port of each node's proxy, and `backs` the node's own port."""
         self.weather, self.cut_off = FAIR, 0
         self.counts: Counter[str] = Counter()
         self._ports = {node: (fronts[node], backs[node]) for node in fronts}
@@ -83,7 +82,7 @@ class Proxies:
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, node: int) -> None:
         try:
             answers, onward = await asyncio.open_connection(HOST, self._ports[node][1])
-        except OSError:  # the node is down: so is its address
+        except OSError:  # the node is down, so its proxy must look down too
             writer.close()
             return
         ways = [
@@ -100,7 +99,7 @@ class Proxies:
             writer.close()
 
     async def _frames(self, reader: asyncio.StreamReader, onward: asyncio.StreamWriter, node: int) -> None:
-        """Message by message, until the connection ends."""
+        """Forwards one message at a time until the connection ends."""
         opening: list[Any] = []
         while True:
             with_length = await reader.readexactly(LENGTH_BYTES)
@@ -134,7 +133,7 @@ class Proxies:
 
 
 def _dialler(opening: Sequence[Any]) -> int:
-    """The number of the node that sent these frames, 0 if it is none: a greeting, a proof, and who it is."""
+    """Returns the node that sent this handshake (greeting, proof, introduction), or 0 if it is not a node."""
     (_, role, _), _, introduction = opening
     return int(msgspec.msgpack.decode(introduction[1])[1]) if role == NODE else 0
 

@@ -1,4 +1,4 @@
-"""A real Redis for the tests that need one: on a free port, in a directory of its own, ended by its own process id."""
+"""Runs a real Redis server on a free port, in its own directory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.e2e.cluster import HOST, free_ports, tied_to_us
 
 
 class Redis:
-    """A server that keeps nothing on disk; it may be killed and started again at the same `url`."""
+    """The server keeps nothing on disk. It can be killed and restarted at the same `url`."""
 
     def __init__(self, folder: str) -> None:
         (self._port,) = free_ports(1)
@@ -45,7 +45,7 @@ class Redis:
 
 @contextmanager
 def redis_server() -> Iterator[Redis]:
-    """A running server, ended and deleted afterwards."""
+    """Yields a running server, and removes it afterwards."""
     folder = tempfile.mkdtemp(prefix="txstore-redis-")
     server = Redis(folder)
     try:

@@ -1,4 +1,4 @@
-"""PostgreSQL servers that an admin has registered at a web server, and users who may use them or not."""
+"""Registers PostgreSQL servers in the admin, and creates users with and without access to them."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ print(json.dumps(made))
 
 
 def started(*settings: str) -> Server:
-    """A server whose user `app` has to say a password."""
+    """Starts a server whose user `app` needs a password."""
     server = Server("shared_buffers=16MB", *settings)
     server.start()
     (server.home / "data" / "pg_hba.conf").write_text(HBA)
@@ -50,14 +50,14 @@ def started(*settings: str) -> Server:
 
 
 def form(name: str, server: Server, users: list[int], **fields: Any) -> dict[str, Any]:
-    """What an admin sends to register a database."""
+    """Returns the fields of the form that registers a database."""
     found = dict(part.split("=") for part in server.address.split())
     address = {"host": found["host"], "port": found["port"], "database": found["dbname"], "user": "app"}
     return {"name": name, **address, "password": PASSWORD, "sslmode": "prefer", "users": users, **fields}
 
 
 class Site:
-    """Two databases that alice and rita may use; rita may only read. `admin` is a superuser."""
+    """Has two databases, which alice may write and rita may read. `admin` is a superuser."""
 
     def __init__(self, web: WebServer) -> None:
         self.web = web
@@ -93,13 +93,13 @@ class Site:
 
 
 def send(door: Door, *statements: dict[str, Any], key: str = "", **fields: Any) -> Answer:
-    """A one-shot transaction of these statements, as a request has them."""
+    """Sends a one-shot transaction. The statements are already in JSON form."""
     headers = {"Idempotency_Key": key} if key else {}
     return door.ask("POST", PATH, json.dumps({"statements": statements, **fields}).encode(), **headers)
 
 
 def add(amount: int, account: int, database: str = "") -> dict[str, Any]:
-    """To the balance of an account, in a database or in txstore's own table."""
+    """Returns a statement that adds to a balance, in a database or in txstore's own table."""
     sql = "UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance"
     where = {"database": database} if database else {}
     return {**where, "sql": sql, "params": [amount, account], "expect_rows": 1}

@@ -1,4 +1,4 @@
-"""What the tests of the REST verbs say to a web server, and how they read its answers."""
+"""Sends REST requests for tests, and checks the form of errors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Step = tuple[str, list[Any]] | tuple[str, list[Any], int]
 
 
 class Answer(NamedTuple):
-    """`headers` by lower-case names; `body` is JSON, or text where the server says so."""
+    """Header names are lower-case. `body` is decoded if it is JSON, and text otherwise."""
 
     status: int
     headers: dict[str, str]
@@ -23,13 +23,13 @@ class Answer(NamedTuple):
 
 
 class Door:
-    """Asks the web server at `address`, each time over a connection of its own; so threads may share it."""
+    """Sends each request to `address` over a new connection, so threads may share it."""
 
     def __init__(self, address: str, token: str) -> None:
         self.address, self.token = address, token
 
     def ask(self, method: str, path: str, body: bytes | None = None, **headers: str) -> Answer:
-        """A request as it stands; the token and the content type unless `headers` name others ("" leaves one out)."""
+        """Sends a raw request. `headers` can override the token and the content type, or omit them with ""."""
         sent = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         sent.update({name.replace("_", "-"): value for name, value in headers.items()})
         connection = http.client.HTTPConnection(self.address, timeout=PATIENCE_S)
@@ -45,13 +45,13 @@ class Door:
         return Answer(response.status, found, json.loads(text) if "json" in found.get("content-type", "") else text)
 
     def transact(self, *steps: Step, **fields: Any) -> Answer:
-        """A one-shot request of (sql, params) or (sql, params, expect_rows)."""
+        """Sends a one-shot request. Each step is (sql, params) or (sql, params, expect_rows)."""
         return self.ask(
             "POST", PATH, json.dumps({"statements": [statement(*step) for step in steps], **fields}).encode()
         )
 
     def rows(self, sql: str, *params: Any) -> list[list[Any]]:
-        """What a SELECT gives."""
+        """Returns the rows of a SELECT."""
         answer = self.transact((sql, list(params)))
         assert answer.status == 200, answer
         found: list[list[Any]] = answer.body["results"][0]["rows"]
@@ -69,7 +69,7 @@ def statement(sql: str, params: list[Any], expect_rows: int = -1) -> dict[str, A
 
 
 def transfer(source: int, target: int, amount: int = 10) -> list[Step]:
-    """The two statements that the README shows."""
+    """Returns the two statements that the README shows."""
     return [
         ("UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1", [amount, source], 1),
         ("UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance", [amount, target], 1),
@@ -79,7 +79,7 @@ def transfer(source: int, target: int, amount: int = 10) -> list[Step]:
 def check_problem(
     answer: Answer, status: int, code: str, sqlstate: str = "", outcome: str = "did_not_happen"
 ) -> dict[str, Any]:
-    """It is an error as API.md has it; gives its body."""
+    """Asserts that the answer is an error as docs/errors.md describes it, and returns its body."""
     assert answer.status == status, answer
     assert answer.headers["content-type"] == PROBLEM
     body: dict[str, Any] = answer.body

@@ -1,6 +1,6 @@
-"""What the failover runs showed: one round, the summary of all, and the bounds that they have to keep.
+"""Summarizes failover rounds and compares them with their bars.
 
-Pure: nothing is measured here. A write that did not come back counts as BACK_S, which is over every bound.
+This module measures nothing. A write that never succeeded counts as BACK_S, which misses every bar.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ SHARES = ("election", "recovery", "client")
 
 @dataclass
 class Round:
-    """What one round showed, in seconds; None: did not come back."""
+    """Holds one round's times in seconds. None means that the write never succeeded."""
 
     number: int
     action: str
@@ -32,7 +32,7 @@ class Round:
     client_s: float = 0.0
     caught_up_s: float = 0.0
     spread_s: float = 0.0
-    asked: int = 0  # groups that were not given back by themselves in time
+    asked: int = 0  # groups that had to be transferred back by hand
     load: float = 0.0
     violations: list[str] = field(default_factory=list)
 
@@ -43,7 +43,7 @@ class Round:
 
     @property
     def back_s(self) -> float:
-        """The slower of the two writes that are judged."""
+        """Returns the time of the slower of the two writes that have a bar."""
         return max(BACK_S if back_s is None else back_s for back_s in (self.shard_s, self.transfer_s))
 
     def line(self) -> str:
@@ -63,7 +63,7 @@ class Round:
 
 @dataclass
 class Calm:
-    """Full load without a fault. `elections`: group -> how many; `load`: the mean load average."""
+    """Holds the result of full load without faults: `elections` per group, and the mean `load` average."""
 
     minutes: float
     elections: dict[str, int]
@@ -76,7 +76,7 @@ class Calm:
         return sum(self.elections.values())
 
     def missed(self) -> list[str]:
-        """The bound, if it is missed, in words."""
+        """Returns a message if the bar is missed."""
         needless = f"{self.needless} needless elections, at most {NEEDLESS_MOST} is allowed"
         return [needless] if self.needless > NEEDLESS_MOST else []
 
@@ -89,19 +89,19 @@ class Calm:
 
 
 def figures(values: list[float]) -> str:
-    """Median, 90th percentile and most, in words."""
+    """Formats the median, the 90th percentile and the maximum."""
     high = statistics.quantiles(values, n=10, method="inclusive")[-1] if len(values) > 1 else values[0]
     return f"median {statistics.median(values):.2f} s, p90 {high:.2f} s, most {max(values):.2f} s"
 
 
 def turns(rounds: list[Round]) -> dict[str, list[Round]]:
-    """The rounds by their kind of loss, and all; each with its name, none empty."""
+    """Groups the rounds by fault, adds a group of all rounds, and omits empty groups."""
     chosen = {action: [seen for seen in rounds if action in (seen.action, "all")] for action in (KILL, STOP, "all")}
     return {f"{action}, {len(known)} rounds": known for action, known in chosen.items() if known}
 
 
 def summary(rounds: list[Round]) -> list[str]:
-    """The figures of each kind of loss, and of all."""
+    """Formats the figures for each fault and for all rounds."""
     words = []
     for name, chosen in turns(rounds).items():
         words.append(f"{name}: the slower write back {figures([seen.back_s for seen in chosen])}")
@@ -115,7 +115,7 @@ def summary(rounds: list[Round]) -> list[str]:
 
 
 def missed_by(rounds: list[Round]) -> list[str]:
-    """Which bounds are missed, by each kind of loss and by all, in words."""
+    """Returns a message for each missed bar, per fault and overall."""
     missed = []
     for name, chosen in turns(rounds).items():
         back = [seen.back_s for seen in chosen]

@@ -1,11 +1,10 @@
-"""Schedules of several sessions, and what may come of one: the judge of `test_schedules.py`.
+"""Reads the schedules in schedules.txt and checks their results, for `test_schedules.py`.
 
-A schedule (schedules.txt) says what sessions ask, in which order; the keys {1} to {4} are put in when it is run. What
-came of it is judged by what was committed alone: there is an order of those transactions, one after the other, which
-gives all their answers and the final rows, and in which none stands before one that had ended when it began (real
-time). What an order gives is worked out by running it, on a database of sqlite3's own.
+A schedule lists the steps of several sessions in order. Real keys replace {1} to {4} when it runs. A result is correct
+if some serial order of the committed transactions gives the same answers and final rows, and respects real time. Each
+order is tried on an in-memory sqlite3 database.
 
-*Left out*: who waited, who was ended and with which error; what was told of a transaction that was not committed.
+*Left out*: which sessions waited or were aborted, their errors, and the answers of uncommitted transactions.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ class Schedule(NamedTuple):
         return sorted({step.session for step in self.steps})
 
     def placed(self, keys: dict[str, int]) -> Schedule:
-        """With these keys: {"{1}": 7, …}."""
+        """Substitutes these keys, such as {"{1}": 7, …}."""
         return self._replace(steps=tuple(Step(step.session, placed(step.sql, keys)) for step in self.steps))
 
 
 class Run(NamedTuple):
-    """What came of a schedule: `answers` by the place of the step, the sessions that `committed`, of each when it
-    `began` and when its end was told, and the rows in the end."""
+    """Holds a schedule's result: `answers` by step index, the sessions that `committed`, when each `began` and learned
+    that it `ended`, and the `final` rows."""
 
     schedule: Schedule
     setup: list[str]
@@ -65,7 +64,7 @@ def placed(sql: str, keys: dict[str, int]) -> str:
 
 
 def read(text: str) -> dict[str, Schedule]:
-    """The schedules of a file by name."""
+    """Parses a file and returns its schedules by name."""
     found: dict[str, Schedule] = {}
     for block in re.split(r"\n\n+", re.sub(r"^#.*\n", "", text, flags=re.MULTILINE).strip()):
         head, *lines = block.splitlines()
@@ -79,13 +78,13 @@ SCHEDULES = read(Path(__file__).with_suffix(".txt").read_text())
 
 
 def answer(database: sqlite3.Connection, sql: str) -> Answer:
-    """A row lock means nothing to who is alone."""
+    """Runs a statement without its locking clause, which has no effect in a serial run."""
     cursor = database.execute(_LOCKS.sub("", sql))
     return cursor.rowcount if cursor.description is None else sorted(map(list, cursor.fetchall()))
 
 
 def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, Answer], list[list[int]]]:
-    """What the transactions of a run answer, and leave, one after the other."""
+    """Runs the transactions serially in this order, and returns their answers and the final rows."""
     database = sqlite3.connect(":memory:", isolation_level=None)
     answers: dict[int, Answer] = {}
     for sql in (TABLE, *run.setup):
@@ -101,7 +100,7 @@ def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, Answer], list[
 
 
 def wrong(run: Run) -> str:
-    """Why what came of it is no serial execution, "" if it is one."""
+    """Returns why the result matches no serial execution, or "" if it does."""
     mine = [place for place, step in enumerate(run.schedule.steps) if step.session in run.committed]
     got = {place: run.answers[place] for place in mine if place in run.answers}
     tried = []
@@ -116,5 +115,5 @@ def wrong(run: Run) -> str:
 
 
 def _pairs(order: tuple[str, ...]) -> list[tuple[str, str]]:
-    """All pairs (who stands before, who stands behind)."""
+    """Returns all pairs (earlier, later) of this order."""
     return [(first, second) for place, first in enumerate(order) for second in order[place + 1 :]]

@@ -1,4 +1,4 @@
-"""A small file system of its own, so that filling it harms nobody else."""
+"""Mounts a small file system that a test can fill without harming anything else."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def mounted(place: Path, size: str = "300m") -> Iterator[Path]:
 
 @contextmanager
 def filled(disk: Path, is_greedy: bool = False) -> Iterator[None]:
-    """Full to the last byte. Who is greedy also takes what others give back."""
+    """Fills the disk to the last byte. With `is_greedy`, it also takes any space that others free."""
     filler, over = disk / "filler", threading.Event()
 
     def fill() -> None:

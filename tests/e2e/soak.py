@@ -1,11 +1,11 @@
-"""Full load for a long time: `python -m tests.e2e.soak --minutes 30` (`make soak MINUTES=30`).
+"""Runs full load for a long time: `python -m tests.e2e.soak --minutes 30` (`make soak MINUTES=30`).
 
-Clients move money as fast as they get answers. Every few seconds the memory of the nodes and what they have on the disk
-is read; every turn the clients rest, the bank is judged on one snapshot (`proof.py`) and the ledger that was judged is
-deleted, so that what grows is not the users' data. At the end: a plot, the slopes, and exit status 1 on any violation,
-when something is still in doubt, or when memory or disk are not flat.
+Clients move money as fast as they can, and the nodes' memory and disk use is sampled every few seconds. After each
+turn, the clients pause, the bank is checked on one snapshot (`proof.py`), and the ledger is deleted so that user data
+does not grow. The run ends with a plot and the slopes. The exit status is 1 after a violation, if a transaction stays
+in doubt, or if memory or disk use grows.
 
-Retention times are a few minutes here, so that what is kept and what goes is in balance within the run.
+Retention times are only a few minutes, so that the run reaches a steady state.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ CONSTANTS = {"outcomes_kept_ms": 180_000, "txn_age_max_ms": 60_000, "history_kep
 TURN_S, SAMPLE_S = 20.0, 2.0
 MB = 1 << 20
 GROWTH_MOST = 1.15  # the last quarter against the second
-SETTLED_MINUTES = 8.0  # what is shorter than that is mostly filling up to what is kept
+SETTLED_MINUTES = 8.0  # a shorter run does not reach a steady state
 
 
 @dataclass
 class Sample:
-    """Seconds since the start; MB of all nodes together; transfers committed since the last sample, a second."""
+    """`at` is seconds since the start, sizes are sums over all nodes, and `rate` is committed transfers per second."""
 
     at: float
     memory_mb: float
@@ -44,7 +44,7 @@ class Sample:
 
 
 def pss_mb(pid: int) -> float:
-    """What a process has in memory, its share of what it shares."""
+    """Returns the process's memory, with its share of shared pages."""
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss:"):
             return int(line.split()[1]) / 1024
@@ -52,7 +52,7 @@ def pss_mb(pid: int) -> float:
 
 
 def files_mb(paths: list[Path]) -> float:
-    """What they take of the disk; a file may go while we look."""
+    """Returns the disk space of the files that still exist."""
     total = 0
     for path in paths:
         try:
@@ -63,8 +63,6 @@ def files_mb(paths: list[Path]) -> float:
 
 
 class Soak:
-    """One cluster under load."""
-
     def __init__(self, conductor: Conductor) -> None:
         self.conductor = conductor
         self.begun = time.monotonic()
@@ -85,7 +83,7 @@ class Soak:
         return found
 
     def turn(self, number: int, seconds: float) -> None:
-        """Load, rest, proof, and the judged part of the ledger goes."""
+        """Runs the load, pauses, checks the bank and clears the ledger."""
         conductor = self.conductor
         conductor.collector.new_round()
         conductor.collector.violations.clear()
@@ -115,18 +113,18 @@ class Soak:
     # -- the end
 
     def growth(self, values: list[float]) -> float:
-        """The median of the last quarter against that of the second."""
+        """Divides the median of the last quarter by that of the second."""
         quarter = max(1, len(values) // 4)
         return statistics.median(values[-quarter:]) / max(1.0, statistics.median(values[quarter : 2 * quarter]))
 
     def slope_mb_per_hour(self, values: list[float]) -> float:
-        """Of the second half, by least squares."""
+        """Fits a line to the second half by least squares."""
         half = len(values) // 2
         times = [sample.at / 3600 for sample in self.samples[half:]]
         return statistics.linear_regression(times, values[half:]).slope if len(times) > 1 else 0.0
 
     def judge(self, minutes: float) -> list[str]:
-        """Prints what became of memory and disk; returns what is wrong."""
+        """Prints how memory and disk use developed, and returns the violations."""
         wrong = list(dict.fromkeys(self.violations))
         columns = {
             "memory of the nodes": [sample.memory_mb for sample in self.samples],

@@ -1,4 +1,4 @@
-"""Tokens, users and groups on a real cluster and web server: made, used, expired, revoked, rotated."""
+"""Tests users, groups and the life cycle of tokens on a real cluster and web server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.e2e.test_supervisor import eventually
 from tests.e2e.web import WebServer
 from txstore.config.home import Home
 
-# What an operator does on the admin pages: three users, their tokens, and one token that has expired.
+# Creates three users with their tokens, and one expired token.
 MAKE_USERS = """
 import json
 from datetime import timedelta
@@ -49,28 +49,28 @@ def home(local_cluster: LocalCluster) -> Home:
 
 @pytest.fixture(scope="module")
 def doors(web: WebServer) -> dict[str, Door]:
-    """A door for each user, by name; `admin` has the home's token."""
+    """Returns a client for each user by name. `admin` has the home's token."""
     tokens = json.loads(web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
     return {name: Door(web.address, token) for name, token in {**tokens, "admin": web.token}.items()}
 
 
 @pytest.fixture(scope="module")
 def kept(doors: dict[str, Door]) -> Door:
-    """The admin's door, beside a table with one row."""
+    """Creates a table with one row, and returns the admin's client."""
     admin = doors["admin"]
     assert admin.transact(("CREATE TABLE kept (id BIGINT PRIMARY KEY, b BIGINT)", [])).status == 200
     assert admin.transact(("INSERT INTO kept (id, b) VALUES (1, 1)", [])).status == 200
     return admin
 
 
-def test_the_examples_of_the_document_work_one_after_the_other(web: WebServer, doors: dict[str, Door]) -> None:
+def test_the_openapi_examples_work_in_order(web: WebServer, doors: dict[str, Door]) -> None:
     told = Door(web.address, "").ask("GET", "/api/schema/").body
     content = told["paths"][PATH]["post"]["requestBody"]["content"]["application/json"]
     answers: list[Answer] = []
     for example in content["examples"].values():
         body = example["value"]
         if any("database" in statement for statement in body.get("statements", ())):
-            continue  # test_databases.py has one that is registered
+            continue  # test_databases.py runs this example with a registered database
         if "as_of" in body:  # five seconds ago there was nothing yet
             body = {**body, "as_of": answers[-1].body["session_token"]}
         answers.append(doors["admin"].ask("POST", PATH, json.dumps(body).encode()))
@@ -88,7 +88,7 @@ def test_the_examples_of_the_document_work_one_after_the_other(web: WebServer, d
     assert doors["admin"].ask("POST", f"{at}/commit", b"{}").status == 200
 
 
-def test_a_new_table_is_listed_wherever_it_is_asked_for(kept: Door, local_cluster: LocalCluster) -> None:
+def test_a_new_table_is_listed_at_every_node(kept: Door, local_cluster: LocalCluster) -> None:
     for number in range(3):
         create = f"CREATE TABLE fresh{number} (id INT PRIMARY KEY, t TEXT DEFAULT 'x' NOT NULL)"
         assert kept.transact((create, [])).status == 200
@@ -150,7 +150,7 @@ def test_a_reader_reads_and_does_not_write(doors: dict[str, Door], kept: Door) -
     assert kept.rows("SELECT * FROM kept") == [[1, 1]]
 
 
-def test_a_writer_writes_and_nobody_does_nothing(doors: dict[str, Door], kept: Door) -> None:
+def test_a_writer_writes_and_a_user_without_permissions_can_do_nothing(doors: dict[str, Door], kept: Door) -> None:
     update = ("UPDATE kept SET b = b + 1 WHERE id = 1 RETURNING b", [])
     check_problem(doors["nobody"].transact(update), 403, "forbidden")
     check_problem(doors["nobody"].transact(("SELECT 1", [])), 403, "forbidden")
@@ -168,7 +168,7 @@ def test_an_expired_token_is_refused(doors: dict[str, Door], kept: Door) -> None
     assert kept.rows("SELECT count(*) FROM kept") == [[1]]
 
 
-def test_a_token_that_is_revoked_here_is_refused_at_once_and_elsewhere_in_a_few_seconds(
+def test_revocation_applies_at_once_here_and_within_seconds_from_another_process(
     web: WebServer, doors: dict[str, Door]
 ) -> None:
     def make() -> tuple[Door, str]:
@@ -188,7 +188,7 @@ def test_a_token_that_is_revoked_here_is_refused_at_once_and_elsewhere_in_a_few_
     eventually(lambda: elsewhere.ask("GET", "/api/v1/cluster").status == 401)
 
 
-def test_too_many_requests_are_told_when_to_come_back(web: WebServer, doors: dict[str, Door]) -> None:
+def test_too_many_requests_get_retry_after(web: WebServer, doors: dict[str, Door]) -> None:
     answers = [doors["nobody"].ask("POST", "/api/v1/tokens", b"{}") for _ in range(51)]
     assert [answer.status for answer in answers] == [201] * 50 + [429]
     check_problem(answers[-1], 429, "too_many_requests")
@@ -214,7 +214,7 @@ def test_a_rotated_token_is_refused_at_once(web: WebServer, doors: dict[str, Doo
     assert doors["reader"].ask("GET", "/api/v1/cluster").status == 200
 
 
-def test_no_log_tells_a_secret(doors: dict[str, Door], home: Home) -> None:
+def test_no_log_contains_a_secret(doors: dict[str, Door], home: Home) -> None:
     logs = [*home.path.glob("logs/*"), *home.path.glob("nodes/*/log")]
     told = "".join(log.read_text(errors="replace") for log in logs)
     credentials = [home.credential_file(role).read_text().strip() for role in ("node", "client", "operator")]

@@ -1,5 +1,8 @@
-"""The admin in a browser, on a cluster of real processes: it looks right at both widths and in both themes, loads
-nothing from elsewhere, refreshes by itself, and tells a killed node, a silent cluster and a dead web server."""
+"""Tests the admin in a browser, on a real cluster.
+
+Pages must fit both widths and themes, load nothing from other hosts, refresh by themselves, and report a killed node, a
+silent cluster and a dead web server.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from tests.e2e.web import WebServer
 from txstore.atomic import decisions
 
 TOLD_WITHIN_S = 15.0
-# How often the page said so within the milliseconds; it is looked at ten times a second.
+# Samples the page ten times a second for `ms`, and counts how often it says that the cluster is silent.
 SEEN_SILENT = """async ms => {
     let seen = 0;
     for (let passed = 0; passed < ms; passed += 100) {
@@ -37,7 +40,7 @@ WIDTHS, THEMES = (1440, 390), ("light", "dark")
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three nodes that stay dead when they are killed, with a bank and some work on it."""
+    """Runs three nodes, which are not restarted, with a bank under light load."""
     directory = tmp_path_factory.mktemp("admin")
     cluster = LocalCluster(directory, restart_s=None)
     load = Load(cluster)
@@ -71,7 +74,7 @@ def client(cluster: LocalCluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def window(web: WebServer, browser: Browser) -> Iterator[Window]:
-    """Logged in, on the cluster page."""
+    """Logs in and opens the cluster page."""
     opened = Window(browser, web.address, 1440, "light")
     opened.log_in(web.password)
     yield opened
@@ -80,7 +83,7 @@ def window(web: WebServer, browser: Browser) -> Iterator[Window]:
 
 @pytest.mark.parametrize("theme", THEMES)
 @pytest.mark.parametrize("width", WIDTHS)
-def test_every_page_fits_its_window_says_something_and_loads_nothing_from_elsewhere(
+def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hosts(
     web: WebServer, browser: Browser, client: Cluster, width: int, theme: str
 ) -> None:
     committed = transfer(client, 1, 2).id
@@ -121,10 +124,10 @@ def test_every_page_fits_its_window_says_something_and_loads_nothing_from_elsewh
     window.context.close()
 
 
-def test_databases_of_a_distributed_transaction_are_on_its_page_and_on_that_of_doubts(
+def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(
     browser: Browser, web: WebServer, client: Cluster
 ) -> None:
-    """As a program leaves them whose database `billing` died after the decision. What is young is not listed."""
+    """Imitates a program whose database `billing` died after the decision. Recent decisions are not listed."""
     prepared_us, now = time.time_ns() // 1_000, datetime.now(UTC)
     id = transfer(client, 1, 2).id
     committed = (id, time.time_ns() // 1_000, "committed", "default", "")
@@ -200,7 +203,7 @@ def test_the_cluster_page_and_the_list_refresh_without_a_reload(window: Window) 
     assert (window.errors, window.foreign) == ([], [])
 
 
-def test_a_killed_node_is_told_within_15_s_without_a_reload_and_its_return_too(
+def test_the_open_page_reports_a_killed_node_within_15_s_and_then_its_return(
     window: Window, cluster: LocalCluster
 ) -> None:
     window.page.evaluate("window.stayed = true")
@@ -220,8 +223,8 @@ def test_a_killed_node_is_told_within_15_s_without_a_reload_and_its_return_too(
     assert (window.errors, window.foreign) == ([], [])
 
 
-def test_a_node_that_hangs_is_told_and_does_not_make_the_cluster_silent(window: Window, cluster: LocalCluster) -> None:
-    """SIGSTOP: its connections stay, and nothing comes over them."""
+def test_a_hung_node_is_reported_and_the_cluster_still_answers(window: Window, cluster: LocalCluster) -> None:
+    """After SIGSTOP its connections stay open but silent."""
     cluster.pause(3)
     try:
         expect(window.page.get_by_text("n3 has not answered since")).to_be_visible()
@@ -233,7 +236,7 @@ def test_a_node_that_hangs_is_told_and_does_not_make_the_cluster_silent(window: 
     cluster.wait_ready()
 
 
-def test_a_web_server_that_is_gone_is_told_by_the_open_page_until_it_is_back(window: Window, web: WebServer) -> None:
+def test_the_open_page_reports_a_dead_web_server_until_it_is_back(window: Window, web: WebServer) -> None:
     web.stop()
     expect(window.page.locator("#stale")).to_contain_text("has not been refreshed since")
     window.shoot("web-gone")
@@ -241,12 +244,12 @@ def test_a_web_server_that_is_gone_is_told_by_the_open_page_until_it_is_back(win
     expect(window.page.locator("#stale")).to_be_hidden()
 
 
-def test_who_was_logged_out_meanwhile_is_led_to_the_login(window: Window) -> None:
+def test_an_expired_session_leads_to_the_login(window: Window) -> None:
     window.context.clear_cookies()
     window.page.wait_for_url("**/admin/login/**")
 
 
-def test_a_silent_cluster_is_told_with_its_last_picture(window: Window, cluster: LocalCluster) -> None:
+def test_a_silent_cluster_is_reported_with_its_last_known_state(window: Window, cluster: LocalCluster) -> None:
     for node in cluster.numbers:
         cluster.kill(node)
     expect(window.page.get_by_text("The cluster has not answered since")).to_be_visible()

@@ -1,4 +1,4 @@
-"""What stays in doubt on real processes, with a majority of its home stopped: the page has it, and it is resolved."""
+"""Stops a majority of a transaction's home, and checks that the in-doubt page shows and resolves it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.e2e.web import WebServer
 
 NODES, SHARDS, REPLICAS = 5, 5, 3
 PLACES = place(NODES, SHARDS, REPLICAS)
-STOPPED = PLACES["c1"][:2]  # of three: without them nothing is decided
+STOPPED = PLACES["c1"][:2]  # two of three, so c1 cannot decide
 WIDTHS = (1440, 390)
 PAGE = "/admin/in-doubt/"
 ADD = "UPDATE held SET balance = balance + $1 WHERE id = $2"
@@ -37,7 +37,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def living_shards() -> list[int]:
-    """Two that keep a majority while the home has none."""
+    """Returns two shards that keep a majority while the home has none."""
     alive = [shard for shard in range(1, SHARDS + 1) if len(set(PLACES[f"s{shard}"]) & set(STOPPED)) <= 1]
     return alive[:2]
 
@@ -47,7 +47,7 @@ def row_of(shard: int) -> int:
 
 
 def in_doubt(client: Cluster) -> Transaction | None:
-    """The one that is in doubt at both shards, for which somebody waits."""
+    """Returns the transaction that is in doubt at both shards and blocks another."""
     try:
         found = client.transactions(IN_DOUBT).transactions
     except StoreError:
@@ -56,9 +56,7 @@ def in_doubt(client: Cluster) -> Transaction | None:
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
-def test_what_a_stopped_majority_leaves_in_doubt_is_on_the_page_and_is_resolved(
-    cluster: LocalCluster, theme: str
-) -> None:
+def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalCluster, theme: str) -> None:
     rows = [row_of(shard) for shard in living_shards()]
     gateway = next(node for node in cluster.numbers if node not in STOPPED and node not in PLACES["c1"])
     web = WebServer(cluster)
@@ -69,7 +67,7 @@ def test_what_a_stopped_majority_leaves_in_doubt_is_on_the_page_and_is_resolved(
             client.execute_many([("INSERT INTO held (id, balance) VALUES ($1, 100)", [row]) for row in rows])
             window = Window(browser, web.address, 1440, theme)
             window.log_in(web.password)
-            client.execute(ADD, [0, rows[0]])  # the first after a rest would wait for the oracle, which is to stop
+            client.execute(ADD, [0, rows[0]])  # an idle gateway would first wait for the oracle, which is about to stop
             for node in STOPPED:
                 cluster.pause(node)
             steps = [(ADD, [1, row]) for row in rows]
@@ -88,7 +86,7 @@ def test_what_a_stopped_majority_leaves_in_doubt_is_on_the_page_and_is_resolved(
             eventually(lambda: not client.transactions(IN_DOUBT).transactions, 30)
             window.open(PAGE)
             expect(window.page.get_by_text("Nothing is in doubt")).to_be_visible()
-            fate = client.fate(found.id)  # its gateway's question may have come before ours
+            fate = client.fate(found.id)  # its gateway's commit may have arrived before our fence
             assert fate.state in (COMMITTED, ABORTED)
             one = int(fate.state == COMMITTED)
             balances = [client.query("SELECT balance FROM held WHERE id = $1", [row])[0] for row in rows]

@@ -1,4 +1,4 @@
-"""The admin's page of the nodes in a browser, on real processes: a node is let in, and a dead one replaced."""
+"""Adds a node and replaces a dead one through the admin's Nodes page, with a browser and real processes."""
 
 from __future__ import annotations
 
@@ -34,29 +34,29 @@ def web(cluster: LocalCluster) -> Iterator[WebServer]:
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
-def test_on_the_page_one_is_let_in_and_a_dead_one_replaced(cluster: LocalCluster, web: WebServer, theme: str) -> None:
+def test_the_page_adds_a_node_and_replaces_a_dead_one(cluster: LocalCluster, web: WebServer, theme: str) -> None:
     with browsers.chromium() as browser:
         window = Window(browser, web.address, 1440, theme)
         window.log_in(web.password)
-        _let_in_and_replace(window, cluster)
+        _add_and_replace(window, cluster)
         window.context.close()
 
 
-def _let_in_and_replace(window: Window, cluster: LocalCluster) -> None:
+def _add_and_replace(window: Window, cluster: LocalCluster) -> None:
     page = window.page
     cluster.join(4)
     cluster.part(2)
     cluster.kill(2)
-    let_in = page.get_by_role("button", name="Add n4")
+    add_button = page.get_by_role("button", name="Add n4")
     deadline = time.monotonic() + TOLD_WITHIN_S
-    while not let_in.count():
+    while not add_button.count():
         assert time.monotonic() < deadline
         window.open("/admin/cluster/nodes/")
     for width in WIDTHS:
         page.set_viewport_size({"width": width, "height": 900})
         assert window.overflow() == 0
         window.shoot(f"nodes-waiting-{width}")
-    let_in.click()
+    add_button.click()
     expect(page.get_by_text("n4 was added.")).to_be_visible()
     while not page.locator("#successor-2 option[value='4']").count():
         window.open("/admin/cluster/nodes/")

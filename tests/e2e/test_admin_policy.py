@@ -1,4 +1,4 @@
-"""Every page in a browser under its Content-Security-Policy: what a page needs works, and nothing else runs."""
+"""Checks in a browser that every page works under its Content-Security-Policy, and that injected scripts do not."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.e2e.load import open_bank, transfer
 from tests.e2e.web import WebServer
 from txstore.pages.docs import SHOWN, files
 
-# One row of each list that only Celery or an operator fills.
+# Creates one row for each list that only Celery or an operator fills.
 ROWS = """
 from django.utils import timezone
 from django_celery_beat.models import ClockedSchedule, CrontabSchedule
@@ -58,7 +58,7 @@ def test_no_page_breaks_its_policy_or_has_a_script_error(window: Window, local_c
     seen = []
     for path in [*addresses({**SAMPLES, "id": id}), *documents]:
         answer = window.context.request.get(path, max_redirects=0)
-        if answer.status == 200 and "<html" in answer.text():  # others are parts of pages, or none
+        if answer.status == 200 and "<html" in answer.text():  # skips fragments and other content
             assert "script-src 'self'" in answer.headers["content-security-policy"].split("; "), path
             window.open(path)
             window.page.wait_for_load_state("networkidle" if path == "/api/docs/" else "load")
@@ -87,7 +87,7 @@ def test_the_themes_controls_work_without_eval(window: Window) -> None:
     assert window.errors == []
 
 
-def test_a_form_of_the_admin_is_sent(window: Window) -> None:
+def test_an_admin_form_can_be_submitted(window: Window) -> None:
     page = window.page
     window.open("/admin/auth/group/add/")
     page.fill("#id_name", "guests")

@@ -1,5 +1,4 @@
-"""`distributed_atomic` on two real PostgreSQL servers and a real cluster: what it commits, what it refuses, and what is
-left when a process or a server dies."""
+"""Tests `distributed_atomic` on two PostgreSQL servers and a real cluster: commits, refusals and crashes."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ def site(local_cluster: LocalCluster) -> Iterator[Site]:
 
 @pytest.mark.parametrize("with_store", [False, True])
 def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(site: Site, with_store: bool) -> None:
-    """Each one has an account of its own. Another process settles what they left."""
+    """Each process uses its own account, and another process resolves their transactions."""
     first = 20 if with_store else 1
     dying = [
         site.program(seed=number, account=number, die_at=step, store=with_store)
@@ -42,7 +41,7 @@ def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(site: Site, with_
 @pytest.mark.parametrize(
     ("module", "case"), [(each, case.__name__) for each in (atomic_cases, atomic_troubles) for case in each.CASES]
 )
-def test_what_a_program_finds(site: Site, module: ModuleType, case: str) -> None:
+def test_each_case_passes_and_leaves_nothing_prepared(site: Site, module: ModuleType, case: str) -> None:
     command = [sys.executable, "-m", module.__name__, case, json.dumps(site.settings())]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, ""), done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""Three short rounds of `make atomic-kill`: all or nothing, and nothing stays prepared."""
+"""Runs three short rounds of `make atomic-kill`."""
 
 from __future__ import annotations
 

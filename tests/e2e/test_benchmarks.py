@@ -1,4 +1,4 @@
-"""The benchmark judges rightly, refuses memory for a disk, and its peer is durable and whole."""
+"""Tests the benchmark's verdicts, its refusal of in-memory disks, and the durability of its peer."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def test_each_side_runs_at_the_number_of_clients_where_its_median_is_best() -> N
     assert "2.00" in report.table(measured, rates)
 
 
-def test_the_ratio_is_that_of_the_means_and_knows_how_sure_it_is() -> None:
-    assert report.ratio([(200, 100), (100, 50), (50, 25)]) == (2.0, 0.0)  # the machine's speed is in both
+def test_the_ratio_compares_the_means_and_has_a_standard_error() -> None:
+    assert report.ratio([(200, 100), (100, 50), (50, 25)]) == (2.0, 0.0)  # the machine's speed cancels out
     value, error = report.ratio([(110, 100), (90, 100)] * 8)
     assert (value, round(error, 4)) == (1.0, 0.0258)  # 10 / 100 / sqrt(15)
     assert report.ratio([(5, 0)]) == (0.0, 0.0)
 
 
-def test_each_bar_is_judged_and_a_missed_one_is_told() -> None:
+def test_each_bar_is_checked_and_a_miss_is_reported() -> None:
     assert {(bar.subject, bar.peer): bar.bar for bar in report.FASTER} == {
         ("txstore-1", "postgres-2pc"): 2.0,
         ("txstore-3", "postgres-2pc"): 1.0,
@@ -58,7 +58,7 @@ def test_each_bar_is_judged_and_a_missed_one_is_told() -> None:
             assert f"{rate:.0f}/s with 64 clients over 100/s with 8" in verdict["words"]
 
 
-def test_what_rests_is_deducted() -> None:
+def test_the_cpu_time_of_the_resting_side_is_deducted() -> None:
     assert pairs.Count(transfers=90, seconds=1.0, resting=0.1, failures={}).per_second == 100
 
 
@@ -76,12 +76,12 @@ def test_a_figure_is_judged_by_its_worst_round() -> None:
             assert found == {**dict.fromkeys(blank, True), figure: met}
 
 
-def test_what_was_not_measured_is_not_judged() -> None:
+def test_a_bar_without_measurements_has_no_verdict() -> None:
     assert report.verdicts([], []) == []
 
 
 def run_little(result: Path, *options: str) -> tuple[dict[str, Any], str]:
-    """Small enough to say nothing of speed: what is looked at is that each figure comes from something that ran."""
+    """Runs too briefly to measure speed, and only checks that each figure comes from a real run."""
     little = ["--rounds", "1", "--rows", "500", "--clients", "2", "--seconds", "0.5", "--window", "0.5"]
     little += ["--idle-seconds", "0.5", "--cpu-seconds", "0.5", "--no-assert", "--json", str(result)]
     command = [sys.executable, "-m", "benchmarks", *little, *options]

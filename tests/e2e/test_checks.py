@@ -1,5 +1,8 @@
-"""The watch as `up` runs it, once with the broker in the home and once with Redis: a node is killed, the worker is
-killed, the worker sleeps, an interval is changed; what is seen over REST and in the database is judged."""
+"""Tests the health checks under `up`, with the folder broker and with Redis.
+
+The tests kill a node, kill or stop the worker, and change an interval. They read the results over REST and from the
+database.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ ASK_NONSENSE = "from txstore.celery import app; app.send_task('monitoring.selfch
 
 
 class Watch:
-    """A running `up`, seen through REST, the admin and its database."""
+    """Observes a running `up` through REST, the admin and its database."""
 
     def __init__(self, home: Home, address: str, receiver: Receiver, broker: dict[str, str]) -> None:
         self.home, self.receiver, self.broker = home, receiver, broker
@@ -50,12 +53,12 @@ class Watch:
         return str(self.door.ask("GET", PATH).body["state"])
 
     def flips(self, check: str, subject: str, after: datetime) -> list[tuple[str, str]]:
-        """Of one subject since a time, the oldest first."""
+        """Returns one subject's state changes after a time, oldest first."""
         found = self.door.ask("GET", f"{PATH}/flips?check={check}&subject={subject}").body["results"]
         return [(flip["before"], flip["after"]) for flip in reversed(found) if time_of(flip["at"]) > after]
 
     def manage(self, *arguments: str) -> None:
-        """As from a shell that knows the home and the broker, and not the webhook."""
+        """Runs manage.py like a shell that knows the home and the broker, but not the webhook."""
         command = [sys.executable, str(ROOT / "manage.py"), *arguments]
         environment = {"PATH": "/usr/bin:/bin", "TXSTORE_HOME": str(self.home.path), **self.broker}
         ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90)
@@ -63,19 +66,19 @@ class Watch:
         assert "The broker does not answer" not in ended.stderr
 
     def told(self, subject: str, after: datetime, check: str = "node_answers") -> list[tuple[str, str]]:
-        """What the webhook was told of a subject since a time."""
+        """Returns the state changes of a subject that the webhook received after a time."""
         got = [flip for flip in self.receiver.got if (flip["check"], flip["subject"]) == (check, subject)]
         return [(flip["before"], flip["after"]) for flip in got if time_of(flip["at"]) > after]
 
     def results(self, check: str, after: datetime) -> list[datetime]:
-        """When the runs of a check since a time gathered their facts."""
+        """Returns the times of a check's runs after a given time."""
         sql = "SELECT at FROM monitoring_checkresult WHERE check_name = ? ORDER BY at"
         with contextlib.closing(sqlite3.connect(self.home.database_file, timeout=20)) as connection:
             rows = connection.execute(sql, [check]).fetchall()
         return [at for (text,) in rows if (at := time_of(text)) > after]
 
     def pid_of(self, program: str) -> int:
-        """The worker or beat, as far as it runs; 0 while it does not."""
+        """Returns the pid of the worker or beat, or 0 if it is not running."""
         for pid in processes_of(self.home):
             with contextlib.suppress(OSError):
                 words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
@@ -84,7 +87,7 @@ class Watch:
         return 0
 
     def set_interval(self, check: str, seconds: int) -> None:
-        """Through the forms of the admin, as a person would."""
+        """Changes a check's interval through the admin's forms."""
         intervals = "/admin/django_celery_beat/intervalschedule/"
         self.admin.post(f"{intervals}add/", {"every": str(seconds), "period": "seconds"})
         with contextlib.closing(sqlite3.connect(self.home.database_file, timeout=20)) as connection:
@@ -135,7 +138,7 @@ def end(up: Up) -> None:
 
 
 def stopped_without_a_lock(pid: int, home: Home) -> bool:
-    """SIGSTOP, unless that would be in the middle of a transaction: whoever sleeps in one keeps all others out."""
+    """Sends SIGSTOP, but undoes it if the process holds SQLite's write lock and would block all others."""
     os.kill(pid, signal.SIGSTOP)
     # The signal takes a moment, in which a thread could still take the lock.
     eventually(lambda: all(") T " in file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/stat")))
@@ -150,7 +153,7 @@ def stopped_without_a_lock(pid: int, home: Home) -> bool:
 
 
 def refuse_bad_logs(home: Home) -> None:
-    """Whatever happened: nobody failed, and nobody found the database locked."""
+    """Asserts that no program logged a traceback or found the database locked."""
     for program in ("web", "worker", "beat"):
         text = home.log_file(program).read_text()
         assert "Traceback" not in text, text[-5_000:]
@@ -158,7 +161,7 @@ def refuse_bad_logs(home: Home) -> None:
 
 
 def test_a_killed_node_is_shown_in_time_and_its_return_too(watch):
-    watch.receiver.statuses = [503]  # the first telling fails, and is made again
+    watch.receiver.statuses = [503]  # the first notification fails and is retried
     killed_at, killed = now(), node_pid(watch.home, 2)
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: watch.flips("node_answers", "n2", killed_at), SHOWN_S)
@@ -191,7 +194,7 @@ def test_checks_go_on_after_beat_was_killed(watch):
     assert watch.flips("node_answers", "n1", killed_at) == []
 
 
-def test_runs_that_waited_too_long_are_not_made_any_more(watch):
+def test_runs_that_waited_too_long_are_dropped(watch):
     worker = watch.pid_of("worker")
     eventually(lambda: stopped_without_a_lock(worker, watch.home), READY_S)
     try:
@@ -201,13 +204,13 @@ def test_runs_that_waited_too_long_are_not_made_any_more(watch):
         woken_at = now()
         os.kill(worker, signal.SIGCONT)
     eventually(lambda: watch.results("node_answers", woken_at + timedelta(seconds=6)), READY_S)
-    # Six came due while it slept. Those of the last ten seconds are made when it wakes.
+    # Six runs became due while it was stopped. Only those from the last ten seconds still run.
     late = [at for at in watch.results("node_answers", slept_at) if at < woken_at + timedelta(seconds=4)]
     assert len(late) <= 4, late
     eventually(lambda: watch.state() == "ok", READY_S)
 
 
-def test_an_interval_that_is_changed_in_the_admin_counts_at_once(watch):
+def test_an_interval_changed_in_the_admin_applies_at_once(watch):
     watch.set_interval("disk_space", 1)
     changed_at = now()
     eventually(lambda: len(watch.results("disk_space", changed_at)) >= 8, 16.0)
@@ -224,7 +227,7 @@ def test_the_canary_moves_its_rows_and_nothing_else(watch):
     assert (canary["state"], canary["words"].count(" and ")) == ("ok", 1)
 
 
-def test_a_self_check_that_could_not_be_made_is_told_and_the_good_one_of_a_command_too(watch):
+def test_the_webhook_gets_a_failed_self_check_and_a_later_good_one(watch):
     began_at = now()
     watch.manage("shell", "-c", ASK_NONSENSE)
     eventually(lambda: watch.told("bank", began_at, "self_check") == [("unknown", "warn")], READY_S)
@@ -236,7 +239,7 @@ def test_a_self_check_that_could_not_be_made_is_told_and_the_good_one_of_a_comma
     assert [subject["subject"] for subject in found["subjects"]] == sorted(WORKLOADS)
 
 
-def test_worker_and_beat_are_lean(watch):
+def test_worker_and_beat_use_little_memory(watch):
     for program in ("worker", "beat"):
         rollup = Path(f"/proc/{watch.pid_of(program)}/smaps_rollup").read_text()
         pss_mb = int(re.search(r"^Pss: +(\d+) kB", rollup, re.MULTILINE)[1]) / 1000

@@ -1,4 +1,4 @@
-"""The wall clocks of all nodes are set while the store serves, with libfaketime: hours ahead, back, and one alone."""
+"""Sets the wall clocks of one node or all by hours, ahead and back, while the store serves (libfaketime)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.e2e.cluster import serving
 from tests.e2e.web import WebServer
 
 WAIT_S = 20.0
-ASKED_FOR_S = 3.0  # marks would move six times meanwhile
+ASKED_FOR_S = 3.0  # long enough for six advances of the watermarks
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_a_payment_happens_once_under_its_key_however_clocks_are_set(cluster: Cl
         asked_again()
 
 
-def test_five_seconds_ago_has_just_been_although_the_clocks_were_put_back(cluster: ClockedCluster) -> None:
+def test_a_relative_as_of_keeps_advancing_after_the_clocks_are_set_back(cluster: ClockedCluster) -> None:
     with cluster.client() as client:
         cluster.set_clocks(-1)
         assert cluster.set_by(1) == ["by -3,600.0 s"]
@@ -72,18 +72,18 @@ def test_five_seconds_ago_has_just_been_although_the_clocks_were_put_back(cluste
 
 
 def _five_seconds_ago(client: Cluster, row: int) -> list[list[Any]]:
-    with suppress(SnapshotTooOld):  # the table is younger
+    with suppress(SnapshotTooOld):  # the table did not exist yet
         return client.query("SELECT value FROM counters WHERE id = $1", [row], as_of="-5s")[:]
     return []
 
 
-def test_a_web_server_still_ends_what_is_incomplete_after_its_clock_was_put_back(cluster: ClockedCluster) -> None:
+def test_incomplete_requests_still_time_out_after_the_clock_is_set_back(cluster: ClockedCluster) -> None:
     clock = cluster.directory / "clock"
     web = WebServer(cluster, TXSTORE_WEB_READ_S="1", **clocked(clock))
     web.start()
     try:
         set_clock(clock, -1)
-        time.sleep(2)  # by then it has it
+        time.sleep(2)  # by then the server has read the new offset
         host, _, port = web.address.partition(":")
         with socket.create_connection((host, int(port)), timeout=WAIT_S) as line:
             line.sendall(b"POST /api/v1/transactions HTTP/1.1\r\n")

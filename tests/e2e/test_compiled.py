@@ -1,4 +1,4 @@
-"""The nodes as machine code: they do what their sources say, and only of the sources that they were made from."""
+"""Checks that compiled nodes behave like their sources, and that compiled code is only used with the same sources."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ CORES = ["tests/core", "tests/contract", "tests/wire"]
 
 
 def run(*arguments: str, root: Path = ROOT, **variables: str) -> subprocess.CompletedProcess[str]:
-    """A Python of its own, as the nodes are."""
+    """Runs a separate Python process, as a node is."""
     command, surroundings = [sys.executable, *arguments], {**os.environ, **variables}
     return subprocess.run(command, cwd=root, env=surroundings, capture_output=True, text=True, timeout=COMPILING_S)
 
 
 @pytest.fixture(scope="module")
 def copy() -> Path:
-    """Made here, unless `make test` has made it before."""
+    """Compiles the nodes, unless `make test` already has."""
     made = run("-m", "nodes.compile")
     assert made.returncode == 0, made.stderr
     return compiled.place()
 
 
-def test_nodes_run_the_copy_unless_they_are_told_not_to(copy: Path) -> None:
+def test_nodes_run_compiled_code_unless_that_is_turned_off(copy: Path) -> None:
     assert run("-c", WHERE).stdout.startswith(f"{copy}/core/raft/replica.cpython")
     assert run("-c", WHERE, **INTERPRETED).stdout == f"{ROOT}/nodes/core/raft/replica.py\n"
     assert replica.__file__ == f"{ROOT}/nodes/core/raft/replica.py", "tests import what can be patched"
 
 
-def test_the_copy_is_not_taken_for_other_sources(copy: Path, tmp_path: Path) -> None:
+def test_compiled_code_is_ignored_when_the_sources_change(copy: Path, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "build").symlink_to(ROOT / "build")
     assert run("-c", WHERE, root=tmp_path).stdout.startswith(f"{tmp_path}/build/nodes/{copy.name}/")
@@ -55,7 +55,7 @@ def test_machine_code_passes_the_tests_of_the_cores(copy: Path) -> None:
     assert f"nodes: {copy}\n" in told.stdout
 
 
-def test_a_machine_without_a_compiler_is_told_and_left_as_it_is(tmp_path: Path) -> None:
+def test_a_missing_compiler_is_reported_and_nothing_changes(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
     told = run("-m", "nodes.compile", root=tmp_path, PATH=str(tmp_path))
     assert told.returncode == 2

@@ -1,4 +1,4 @@
-"""What a transaction costs in log entries and syncs, counted on real processes; and how nodes share a processor."""
+"""Counts a transaction's log entries and syncs on real processes, and checks the nodes' scheduling policy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from nodes.client import Cluster
 from tests.e2e.cluster import LocalCluster
 
 MANY = 100
-MARKS = 1  # an entry that a leader may write every ten seconds, whoever asks for what
+MARKS = 1  # a leader may write a watermark entry every ten seconds, regardless of the load
 
 
 @pytest.fixture(scope="module")
@@ -23,8 +23,8 @@ def costly(local_cluster: LocalCluster) -> None:
 
 
 def counted(cluster: LocalCluster, what: Callable[[Cluster], Any]) -> tuple[dict[str, int], int]:
-    """(entries by shard of users, syncs of all nodes) while it was done MANY times by one client. What others write
-    meanwhile, the oracle its reservation and leaders their marks, is in the syncs."""
+    """Runs `what` MANY times, and returns (new entries per user shard, syncs of all nodes). The syncs include
+    background writes, such as the oracle's reservations and watermarks."""
     before, syncs = slots(cluster), syncs_of(cluster)
     with cluster.client() as client:
         for _ in range(MANY):
@@ -36,7 +36,7 @@ def counted(cluster: LocalCluster, what: Callable[[Cluster], Any]) -> tuple[dict
 
 
 def slots(cluster: LocalCluster) -> dict[str, int]:
-    """The newest slot that is chosen, of each shard of users."""
+    """Returns the highest chosen slot of each user shard."""
     return {group: slot for group, slot in all_slots(cluster).items() if group[0] == "s" and group != "s0"}
 
 
@@ -51,7 +51,7 @@ def syncs_of(cluster: LocalCluster) -> int:
 
 @pytest.mark.usefixtures("costly")
 def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalCluster) -> None:
-    """On a snapshot and under locks."""
+    """This holds for snapshot reads and for locking reads."""
     for read_only in (True, False):
         statement = "SELECT value FROM cost WHERE id = 1" + ("" if read_only else " FOR SHARE")
         entries, syncs = counted(local_cluster, lambda client, sql=statement: client.execute(sql))
@@ -62,7 +62,7 @@ def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalClus
 @pytest.mark.usefixtures("costly")
 @pytest.mark.parametrize("locking", ["", " FOR SHARE", " FOR UPDATE"])
 def test_an_interactive_transaction_that_only_reads_writes_no_entry(local_cluster: LocalCluster, locking: str) -> None:
-    """Over several shards; nor does its home decide anything."""
+    """It spans several shards, and its home logs no decision either."""
 
     def read(client: Cluster) -> None:
         with client.transaction() as txn:
@@ -80,7 +80,7 @@ def test_an_interactive_transaction_that_only_reads_writes_no_entry(local_cluste
 
 @pytest.mark.usefixtures("costly")
 def test_an_interactive_transaction_that_may_have_written_is_prepared(local_cluster: LocalCluster) -> None:
-    """At each shard that took part, though what it wrote is undone."""
+    """Every participant prepares, although the write was rolled back to a savepoint."""
 
     def undo(client: Cluster) -> None:
         with client.transaction() as txn:
@@ -100,8 +100,8 @@ def test_a_write_on_one_shard_is_one_entry(local_cluster: LocalCluster) -> None:
     assert [count for count in entries.values() if count > MARKS] in ([MANY], [MANY + MARKS]), entries
 
 
-def test_a_node_interrupts_nobody(local_cluster: LocalCluster) -> None:
-    """All its threads: what comes while another process runs is carried out in one turn."""
+def test_all_threads_of_a_node_use_batch_scheduling(local_cluster: LocalCluster) -> None:
+    """Messages that arrive while another process runs are then handled in one turn."""
     for process in local_cluster.processes.values():
         threads = os.listdir(f"/proc/{process.pid}/task")
         assert {os.sched_getscheduler(int(thread)) for thread in threads} == {os.SCHED_BATCH}

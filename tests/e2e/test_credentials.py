@@ -1,4 +1,4 @@
-"""The credentials of nodes, clients and operators on real processes: who is refused, and how they are replaced."""
+"""Tests on real processes that the credentials of nodes, clients and operators are separate and can be rotated."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def log_of(cluster: LocalCluster, node: int) -> str:
 @pytest.mark.parametrize(
     ("wants", "has"), [(wants, has) for wants in ROLES for has in (*ROLES, "stranger") if wants != has]
 )
-def test_no_credential_is_good_for_another_role(local_cluster: LocalCluster, wants: str, has: str) -> None:
-    """Whoever had the only secret that there was could be n3, and have n1 elect whom he liked."""
+def test_no_credential_works_for_another_role(local_cluster: LocalCluster, wants: str, has: str) -> None:
+    """With a single shared secret, any client could pose as n3 and manipulate elections."""
     text = b"a guess of 16 bytes" if has == "stranger" else secret(local_cluster, has)
     vote = peers.encode([(group_code("s1"), RequestVote(TERM, 1 << 40, 1 << 40, True))])
     number, port = 3 if wants == NODE else 0, int(local_cluster.addresses[1].rpartition(":")[2])
@@ -54,7 +54,7 @@ def test_no_credential_is_good_for_another_role(local_cluster: LocalCluster, wan
     assert max(group["epoch"] for group in local_cluster.status()["groups"]) < TERM
 
 
-def test_a_client_gives_no_orders_and_ends_no_foreign_transaction(local_cluster: LocalCluster) -> None:
+def test_a_client_cannot_act_as_an_operator_or_end_foreign_transactions(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client, local_cluster.operator() as operator:
         foreign = client.on_behalf_of(7).transaction()
         foreign.begin()
@@ -75,7 +75,7 @@ def test_a_client_gives_no_orders_and_ends_no_foreign_transaction(local_cluster:
 
 
 class Load:
-    """Writes until it is told to end; every failure is kept."""
+    """Writes until the block ends, and records every failure."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.done, self.failures = 0, list[str]()
@@ -123,7 +123,7 @@ def test_all_credentials_are_replaced_under_load_and_no_request_fails(local_clus
         assert load.failures == []
         assert load.done > 100
         deadline = time.monotonic() + WAIT_S
-        while not is_refused(outdated):  # it is connected, until the nodes look at the file
+        while not is_refused(outdated):  # it stays connected until the nodes reread the file
             assert time.monotonic() < deadline
             time.sleep(0.1)
     for role in ROLES:

@@ -1,4 +1,4 @@
-"""One caller cannot take the web server from the others, neither by requests that never end nor by too many of them."""
+"""Checks that one caller cannot monopolize the web server with incomplete requests or with too many."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.e2e.web import WebServer
 
 PATIENCE_S = 30.0
 FOR_EVER = "100000"
-THREADS, QUEUE = 4, 3  # of one user, on the server that is patient
+THREADS, QUEUE = 4, 3  # the patient server's limits per user
 MAKE_USERS = """
 import json
 from django.contrib.auth.models import Group, User
@@ -48,21 +48,21 @@ def served(cluster: LocalCluster, **settings: str) -> Iterator[WebServer]:
 
 @pytest.fixture(scope="module")
 def patient(local_cluster: LocalCluster) -> Iterator[WebServer]:
-    """It waits for ever, so that whoever is answered beside incomplete requests did not have to wait for their end."""
+    """This server never times out, so an answer proves that incomplete requests did not block it."""
     limits = {"READ_S": FOR_EVER, "QUEUE_S": FOR_EVER, "THREADS_PER_USER": str(THREADS), "QUEUE_PER_USER": str(QUEUE)}
     yield from served(local_cluster, **{f"TXSTORE_WEB_{name}": value for name, value in limits.items()})
 
 
 @pytest.fixture(scope="module")
 def strict(local_cluster: LocalCluster) -> Iterator[WebServer]:
-    """It waits for a second or two, and has 64 connections, 8 of them for strangers."""
+    """This server times out after a second or two, and allows 64 connections, 8 of them anonymous."""
     limits = {"READ_S": "1", "REQUEST_S": "2", "CONNECTIONS": "64"}
     yield from served(local_cluster, **{f"TXSTORE_WEB_{name}": value for name, value in limits.items()})
 
 
 @pytest.fixture(scope="module")
 def tokens(patient: WebServer) -> dict[str, str]:
-    """By user. There is a table, too, whichever test comes first."""
+    """Creates the users and the table, and returns each user's token."""
     found: dict[str, str] = json.loads(patient.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
     door = Door(patient.address, found["modest"])
     assert door.transact(("CREATE TABLE rows (id BIGINT PRIMARY KEY, v BIGINT, t TEXT)", [])).status == 200
@@ -72,13 +72,13 @@ def tokens(patient: WebServer) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def modest(patient: WebServer, tokens: dict[str, str]) -> Door:
-    """Somebody who wants one row at a time."""
+    """Returns the client of a user who reads one row at a time."""
     return Door(patient.address, tokens["modest"])
 
 
 @pytest.fixture
 def locked(modest: Door) -> Iterator[int]:
-    """A row that an open transaction has locked, another one for each test."""
+    """Yields a new row that an open transaction has locked."""
     row = 1 + modest.rows("SELECT max(id) FROM rows")[0][0]
     assert modest.transact(("INSERT INTO rows (id, v) VALUES ($1, 0)", [row])).status == 200
     begun = modest.ask("POST", PATH, b'{"mode": "interactive"}').body
@@ -106,7 +106,7 @@ def increment(row: int) -> dict[str, Any]:
 
 
 def waiter(token: str, row: int) -> bytes:
-    """A request that waits for a locked row."""
+    """Returns a request that will wait for a locked row."""
     return post(token, json.dumps({"statements": [increment(row)], "timeout_ms": 60_000}).encode())
 
 
@@ -117,7 +117,7 @@ def check_others_are_served(server: WebServer, modest: Door) -> None:
 
 
 def until_closed(line: socket.socket) -> bytes:
-    """All that comes until the server ends the connection; the test fails if it does not."""
+    """Reads until the server closes the connection, and times out if it does not."""
     found = b""
     try:
         while piece := line.recv(65_536):
@@ -150,7 +150,7 @@ def test_incomplete_requests_hold_nobody_up(
 
 
 @pytest.mark.parametrize("incomplete", INCOMPLETE.values(), ids=INCOMPLETE.keys())
-def test_an_incomplete_request_ends_with_its_connection(
+def test_an_incomplete_request_loses_its_connection(
     strict: WebServer, tokens: dict[str, str], incomplete: Callable[[str], bytes]
 ) -> None:
     with connect(strict, incomplete(tokens["greedy"])) as line:
@@ -158,7 +158,7 @@ def test_an_incomplete_request_ends_with_its_connection(
     assert not answer or b" 400 " in answer or b" 401 " in answer, answer
 
 
-def test_a_head_that_is_too_long_is_refused(strict: WebServer) -> None:
+def test_oversized_headers_are_refused(strict: WebServer) -> None:
     with connect(strict, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Long: ") as line:
         try:
             for _ in range(1_000):
@@ -175,7 +175,7 @@ def test_a_head_that_is_too_long_is_refused(strict: WebServer) -> None:
     ids=["requests", "headers"],
 )
 def test_one_packet_does_not_fill_the_memory(patient: WebServer, modest: Door, flood: bytes) -> None:
-    """Each would take some 100 MB if all of it were read."""
+    """Each flood would take about 100 MB if the server parsed all of it."""
 
     def send(_: int) -> None:
         with suppress(OSError), closing(connect(patient)) as line:
@@ -189,7 +189,7 @@ def test_one_packet_does_not_fill_the_memory(patient: WebServer, modest: Door, f
     check_others_are_served(patient, modest)
 
 
-def test_a_user_with_too_many_requests_is_told_when_to_come_back_and_others_are_served(
+def test_a_user_with_too_many_requests_gets_retry_after_and_others_are_served(
     patient: WebServer, modest: Door, tokens: dict[str, str], locked: int
 ) -> None:
     greedy = Door(patient.address, tokens["greedy"])
@@ -217,7 +217,7 @@ def test_a_user_with_too_many_requests_is_told_when_to_come_back_and_others_are_
 def test_requests_whose_callers_hang_up_are_dropped(
     patient: WebServer, modest: Door, tokens: dict[str, str], locked: int
 ) -> None:
-    """They give their threads and their places in the queue back long before their own time is up."""
+    """They release their threads and queue slots long before their timeout."""
     greedy = Door(patient.address, tokens["greedy"])
     for _ in range(3):
         for _ in range(THREADS + QUEUE):
@@ -225,7 +225,7 @@ def test_requests_whose_callers_hang_up_are_dropped(
         eventually(lambda: greedy.transact(("SELECT v FROM rows WHERE id = 2", [])).status == 200, PATIENCE_S)
 
 
-def test_a_caller_who_hangs_up_behind_further_requests_is_noticed_too(
+def test_a_disconnect_after_pipelined_requests_is_noticed(
     patient: WebServer, modest: Door, tokens: dict[str, str], locked: int
 ) -> None:
     for _ in range(THREADS + QUEUE):
@@ -234,7 +234,7 @@ def test_a_caller_who_hangs_up_behind_further_requests_is_noticed_too(
     eventually(lambda: greedy.transact(("SELECT v FROM rows WHERE id = 2", [])).status == 200, PATIENCE_S)
 
 
-def test_a_request_ends_when_its_whole_time_is_up(strict: WebServer, tokens: dict[str, str], locked: int) -> None:
+def test_a_request_ends_at_the_servers_timeout(strict: WebServer, tokens: dict[str, str], locked: int) -> None:
     update = ("UPDATE rows SET v = v + 1 WHERE id = $1", [locked])
     answer = Door(strict.address, tokens["modest"]).transact(update, timeout_ms=60_000)
     check_problem(answer, 504, "outcome_unknown")
@@ -248,9 +248,7 @@ def test_idle_connections_keep_nobody_out(strict: WebServer, tokens: dict[str, s
         assert door.rows("SELECT v FROM rows WHERE id = 2") == [[0]]
 
 
-def test_an_answer_that_nobody_takes_ends_with_its_connection(
-    strict: WebServer, modest: Door, tokens: dict[str, str]
-) -> None:
+def test_an_unread_response_loses_its_connection(strict: WebServer, modest: Door, tokens: dict[str, str]) -> None:
     insert = "INSERT INTO rows (id, v, t) VALUES ($1, 0, $2)"
     for first in range(10_000, 11_000, 500):
         rows = [(insert, [number, "x" * 6_000]) for number in range(first, first + 500)]
@@ -264,7 +262,7 @@ def test_an_answer_that_nobody_takes_ends_with_its_connection(
         line.settimeout(PATIENCE_S)
         beginning = line.recv(1_000)
         assert b" 200 " in beginning
-        threading.Event().wait(5)  # longer than the server's patience
+        threading.Event().wait(5)  # longer than the server's timeout
         assert len(until_closed(line)) < 6_000_000
 
 
@@ -289,13 +287,13 @@ def test_a_flood_of_wrong_tokens_refuses_no_user(patient: WebServer, modest: Doo
 
 
 def test_a_client_that_offers_http_2_is_answered_all_the_same(patient: WebServer, modest: Door) -> None:
-    """Java's does so with its first request. uvicorn's parser would take the body for another protocol."""
+    """Java's client does this in its first request. uvicorn's parser would mistake the body for another protocol."""
     body = b'{"statements": [{"sql": "SELECT v FROM rows WHERE id = 2"}]}'
     offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2_Settings": "AAMAAABkAAQAoAAAAAIAAAAA"}
     assert modest.ask("POST", PATH, body, **offer).status == 200
 
 
-def test_requests_that_are_sent_at_once_are_answered_in_their_order(patient: WebServer, modest: Door) -> None:
+def test_pipelined_requests_are_answered_in_order(patient: WebServer, modest: Door) -> None:
     asked = [f"SELECT v + {number} FROM rows WHERE id = 2" for number in range(20)]
     bodies = [json.dumps({"statements": [{"sql": sql}]}).encode() for sql in asked]
     found = b""

@@ -1,4 +1,4 @@
-"""The disk of a node damages its stores: nobody is told a wrong row, and the node gets sound ones without any help."""
+"""Damages a node's files, and checks that no client gets a wrong row and that the node repairs its stores."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NOTES = {number: f"note {number} of the damaged" for number in range(200)}
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Its logs let go of what is in the stores, so that a lost store has to come from another node."""
+    """This cluster compacts its logs early, so a lost store must come from another node."""
     with served(tmp_path_factory.mktemp("damaged"), restart_s=None, constants=CONSTANTS) as cluster:
         with cluster.client() as client:
             client.execute("CREATE TABLE notes (id INT PRIMARY KEY, note TEXT NOT NULL)")
@@ -41,7 +41,7 @@ def wait_until(holds: Callable[[], bool], words: str) -> None:
 
 
 def replicas(cluster: LocalCluster, node: int) -> dict[str, dict[str, Any]]:
-    """Group -> what the node says of its replica."""
+    """Returns the status of the node's replica in each group."""
     return {group["group"]: group["replicas"][0] for group in cluster.statistics(node)["groups"]}
 
 
@@ -62,7 +62,9 @@ def test_a_node_whose_stores_are_damaged_gets_them_from_the_others(
     cluster: LocalCluster, damage: Callable[[Path], None]
 ) -> None:
     shards = [f"s{number}" for number in range(1, cluster.shards + 1)]
-    wait_until(lambda: all(replicas(cluster, 3)[shard]["first_slot"] > 1 for shard in shards), "logs let go")
+    wait_until(
+        lambda: all(replicas(cluster, 3)[shard]["first_slot"] > 1 for shard in shards), "the logs were not compacted"
+    )
     cluster.kill(3)
     cluster.processes[3].wait()
     for file in files(cluster, 3):
@@ -77,8 +79,8 @@ def test_a_node_whose_stores_are_damaged_gets_them_from_the_others(
         assert read_all(operator) == NOTES
 
 
-def test_a_byte_that_changes_under_a_leader_is_never_told(cluster: LocalCluster) -> None:
-    """Pages are read from the disk again when something else in the file has changed."""
+def test_a_corrupt_byte_in_a_leaders_store_never_reaches_a_client(cluster: LocalCluster) -> None:
+    """Other writes to the file make the node reread its pages from the disk."""
     with cluster.client() as client:
         client.execute("CREATE TABLE others (id INT PRIMARY KEY)")
         others = itertools.count()
@@ -89,7 +91,7 @@ def test_a_byte_that_changes_under_a_leader_is_never_told(cluster: LocalCluster)
         change_bytes(file)
         told: list[dict[int, str]] = []
 
-        def is_told() -> bool:
+        def is_reported() -> bool:
             try:
                 client.execute_many([("INSERT INTO others (id) VALUES ($1)", [next(others)]) for _ in range(50)])
                 told.append(read_all(client))
@@ -97,7 +99,7 @@ def test_a_byte_that_changes_under_a_leader_is_never_told(cluster: LocalCluster)
                 return False
             return ("replica stopped", group) in {(each["kind"], each["group"]) for each in cluster.status()["changes"]}
 
-        wait_until(is_told, "the leader has noticed")
+        wait_until(is_reported, "the leader has noticed")
         assert all(rows == NOTES for rows in told)
         wait_until(lambda: not replicas(cluster, leader)[group]["stopped"], "it has a store again")
         cluster.wait_ready(caught_up=True)

@@ -1,4 +1,4 @@
-"""Registered PostgreSQL databases in transactions over REST: two real servers, a real cluster and its web server."""
+"""Tests REST transactions over registered databases, with two PostgreSQL servers, a cluster and its web server."""
 
 from __future__ import annotations
 
@@ -42,13 +42,14 @@ def alice(site: Site) -> Door:
     return site.doors["alice"]
 
 
-def test_the_example_of_the_document_works(site: Site) -> None:
+def test_the_openapi_example_works(site: Site) -> None:
     told = site.doors["admin"].ask("GET", "/api/schema/").body
     content = told["paths"][PATH]["post"]["requestBody"]["content"]["application/json"]
     examples = [each["value"] for each in content["examples"].values()]
     (example,) = [each for each in examples if any("database" in one for one in each.get("statements", ()))]
     assert send(site.doors["admin"], *example["statements"]).status == 200
-    assert send(site.doors["admin"], add(10, 1, "billing"), add(-10, 1)).status == 200  # as the other tests want it
+    # Restores the balances for the other tests.
+    assert send(site.doors["admin"], add(10, 1, "billing"), add(-10, 1)).status == 200
 
 
 def own_balance(door: Door, account: int) -> int:
@@ -79,7 +80,7 @@ def test_money_moves_between_two_databases_and_a_table_of_the_store(site: Site, 
         ({"sql": "DELETE FROM txstore_decisions"}, "bad_request", "42501", None, None),
     ],
 )
-def test_what_one_refuses_does_not_happen_anywhere(
+def test_a_refusal_by_one_participant_aborts_all(
     site: Site,
     alice: Door,
     statement: dict[str, object],
@@ -111,7 +112,7 @@ def test_many_transfers_at_once_keep_the_sum_whatever_their_order(site: Site, al
 
 
 @pytest.mark.parametrize("others", [[], [add(1, 4)], [add(1, 4, "shipping")]])
-def test_under_one_key_it_happens_once_and_a_repeat_is_told_the_first_outcome(
+def test_a_request_with_a_key_happens_once_and_a_repeat_gets_the_first_outcome(
     site: Site, alice: Door, others: list[dict[str, object]]
 ) -> None:
     key, before = str(uuid4()), site.balance("billing", 4)
@@ -129,14 +130,14 @@ def test_under_one_key_it_happens_once_and_a_repeat_is_told_the_first_outcome(
     assert site.balance("billing", 4) == before - 1
 
 
-def test_a_repeat_has_json_that_python_cannot_hold(alice: Door) -> None:
+def test_a_repeat_returns_json_that_python_cannot_decode(alice: Door) -> None:
     key, sql = str(uuid4()), """SELECT '[1e999, "\\ud800"]'::json"""
     told = [send(alice, {"database": "billing", "sql": sql}, key=key) for _ in range(2)]
     assert [each.status for each in told] == [200, 200], told
     assert told[0].body["results"] == told[1].body["results"]
 
 
-def test_of_requests_with_the_same_key_at_once_one_happens(site: Site, alice: Door) -> None:
+def test_only_one_of_several_concurrent_requests_with_the_same_key_happens(site: Site, alice: Door) -> None:
     for _ in range(5):
         key, before = str(uuid4()), site.balance("billing", 5)
         with ThreadPoolExecutor(4) as threads:
@@ -158,7 +159,7 @@ def test_under_a_fenced_key_nothing_happens(site: Site, alice: Door) -> None:
 # -- who may do what
 
 
-def test_a_database_that_the_user_may_not_use_is_as_one_that_is_not_there(site: Site) -> None:
+def test_a_forbidden_database_looks_like_a_missing_one(site: Site) -> None:
     mallory = site.doors["mallory"]
     foreign = check_problem(send(mallory, add(1, 7, "billing")), 400, "bad_request", "3D000")
     unknown = check_problem(send(mallory, add(1, 7, "nowhere")), 400, "bad_request", "3D000")
@@ -167,7 +168,7 @@ def test_a_database_that_the_user_may_not_use_is_as_one_that_is_not_there(site: 
     assert site.balance("billing", 7) == 100
 
 
-def test_who_may_only_read_reads(site: Site) -> None:
+def test_a_reader_can_only_read(site: Site) -> None:
     rita, read = site.doors["rita"], {"database": "billing", "sql": "SELECT balance FROM accounts WHERE id = 8"}
     answer = send(rita, read, {"sql": "SELECT balance FROM accounts WHERE id = 8"})
     assert [each["rows"] for each in answer.body["results"]] == [[[100]], [[100]]], answer
@@ -198,7 +199,7 @@ def test_no_statement_ends_the_transaction(site: Site, alice: Door, sql: str) ->
     assert (site.balance("billing", 9), site.balance("shipping", 9)) == (100, 100)
 
 
-# -- what a user finds out, and what not
+# -- values, limits and secrets
 
 
 def test_values_go_in_and_out_as_the_table_of_the_api_says(alice: Door) -> None:
@@ -239,7 +240,7 @@ def test_a_result_that_is_too_large_is_refused(site: Site, alice: Door) -> None:
     assert site.balance("shipping", 10) == 100
 
 
-def test_statements_and_waits_for_locks_end_with_the_time_of_the_request(site: Site, alice: Door) -> None:
+def test_statements_and_lock_waits_end_at_the_requests_timeout(site: Site, alice: Door) -> None:
     began = time.monotonic()
     slow = {"database": "billing", "sql": "SELECT pg_sleep(20)"}
     problem = check_problem(send(alice, slow, timeout_ms=1_000), 503, "unavailable", "57014")
@@ -265,7 +266,7 @@ def test_a_statement_ends_when_its_caller_hangs_up(site: Site, alice: Door) -> N
 
 
 def test_no_answer_no_page_and_no_log_has_the_password(site: Site, alice: Door) -> None:
-    """Also not when the server refuses it, or is not there."""
+    """This also holds when the server rejects the password or is unreachable."""
     list_of_all = site.pages.get("/admin/databases/database/")
     path = re.search(r"/admin/databases/database/\d+/change/", list_of_all)
     assert path
@@ -291,7 +292,7 @@ def test_no_answer_no_page_and_no_log_has_the_password(site: Site, alice: Door) 
 
 
 def test_a_database_that_does_not_answer_holds_nobody_else_up(site: Site, alice: Door) -> None:
-    with socket.socket() as silent:  # takes connections and says nothing
+    with socket.socket() as silent:  # accepts connections but never answers
         silent.bind(("127.0.0.1", 0))
         silent.listen(100)
         site.register("silent", site.servers["billing"], port=silent.getsockname()[1])
@@ -306,7 +307,7 @@ def test_a_database_that_does_not_answer_holds_nobody_else_up(site: Site, alice:
             assert time.monotonic() - began < 15
 
 
-def test_what_a_process_left_prepared_is_settled(site: Site, web: WebServer, local_cluster: LocalCluster) -> None:
+def test_an_abandoned_prepared_transaction_is_resolved(site: Site, web: WebServer, local_cluster: LocalCluster) -> None:
     cluster = local_cluster.status()["cluster_id"]
     with psycopg.connect(
         site.servers["billing"].address.replace("user=postgres", "user=app"), password=PASSWORD
@@ -319,7 +320,7 @@ def test_what_a_process_left_prepared_is_settled(site: Site, web: WebServer, loc
     assert site.balance("billing", 14) == 100
 
 
-def test_a_database_without_place_for_prepared_transactions_is_told_so(site: Site, alice: Door) -> None:
+def test_a_database_that_allows_no_prepared_transactions_gets_a_helpful_error(site: Site, alice: Door) -> None:
     bare = started()
     try:
         site.register("small", bare)
@@ -332,7 +333,7 @@ def test_a_database_without_place_for_prepared_transactions_is_told_so(site: Sit
     assert site.balance("billing", 15) == 100
 
 
-def test_a_changed_registration_counts_at_once(site: Site, alice: Door) -> None:
+def test_a_changed_registration_applies_at_once(site: Site, alice: Door) -> None:
     site.register("moving", site.servers["billing"])
     assert send(alice, add(1, 16, "moving")).status == 200
     (number,) = re.findall(r"/database/(\d+)/change/[^>]*>moving<", site.pages.get("/admin/databases/database/"))
@@ -370,7 +371,7 @@ call_command("check", databases=["default"])
 """
 
 
-def test_the_health_check_and_that_of_a_project_say_the_same_of_a_database(site: Site, web: WebServer) -> None:
+def test_the_health_check_and_djangos_system_check_agree(site: Site, web: WebServer) -> None:
     bare = started()
     try:
         site.register("bare", bare)

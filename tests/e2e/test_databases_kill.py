@@ -34,7 +34,7 @@ def site(local_cluster: LocalCluster) -> Iterator[Site]:
 
 
 def transfer(site: Site, account: int) -> int:
-    """Sent again under its key until there is an answer. How much it has moved: nothing if recovery was quicker."""
+    """Retries with one key until the outcome is known. Returns the amount moved, or 0 if recovery aborted it."""
     key, until = str(uuid4()), time.monotonic() + PATIENCE_S
     while time.monotonic() < until:
         try:

@@ -1,4 +1,4 @@
-"""Each fault of `make decay` once: no wrong answer, no lost write, and all is well again. Times are printed."""
+"""Causes each fault of `make decay` once. Recovery times are printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make demo` as a user meets it, on a cluster that `up` runs; small numbers."""
+"""Runs `make demo` with small numbers, on a cluster that `up` started."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ CLAIMS = 6
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
-    """One cluster for all tests of this module."""
     started = Up(Home(tmp_path_factory.mktemp("demo") / "home"), **ports())
     try:
         started.wait_ready()
@@ -50,14 +49,14 @@ def begin(home: Path, *options: str) -> subprocess.Popen[str]:
 
 
 def run(home: Path, *options: str) -> tuple[int, str]:
-    """(exit status, everything that it said)."""
+    """Returns (exit status, output)."""
     process = begin(home, *options)
     said, _ = process.communicate(timeout=150)
     return process.returncode, said
 
 
 def begin_moving(home: Home, client: Cluster, *options: str) -> subprocess.Popen[str]:
-    """A demo whose first transfers are in the ledger."""
+    """Starts a demo and waits until its first transfers are in the ledger."""
     with suppress(BadRequest):  # No demo was run before, so there is no ledger.
         client.execute("DELETE FROM demo_ledger WHERE id > 0")
     process = begin(home.path, "--accounts", "100", "--clients", "2", "--no-kill", *options)
@@ -97,7 +96,7 @@ def test_it_may_be_run_again_with_the_same_and_with_other_numbers(running: Up, c
         assert client.query("SELECT COUNT(*) FROM demo_accounts")[0][0] == accounts
 
 
-def test_nothing_is_killed_when_nobody_says_yes(running: Up) -> None:
+def test_no_node_is_killed_without_confirmation(running: Up) -> None:
     before = [node_pid(running.home, node) for node in (1, 2, 3)]
     status, said = run(running.home.path, "--accounts", "100", "--seconds", "3", "--clients", "1")
     assert status == 0, said
@@ -105,7 +104,7 @@ def test_nothing_is_killed_when_nobody_says_yes(running: Up) -> None:
     assert [node_pid(running.home, node) for node in (1, 2, 3)] == before
 
 
-def test_money_that_appears_is_found(running: Up, client: Cluster) -> None:
+def test_the_proof_detects_extra_money(running: Up, client: Cluster) -> None:
     process = begin_moving(running.home, client, "--seconds", "5")
     client.execute("UPDATE demo_accounts SET balance = balance + 1 WHERE id = 7", timeout=30)
     said, _ = process.communicate(timeout=150)
@@ -126,7 +125,7 @@ def test_ctrl_c_ends_the_transfers_early_and_still_proves_them(running: Up, clie
     assert said.count("✔") == CLAIMS
 
 
-def test_ctrl_c_while_it_loads_leaves_nothing_that_the_next_run_cannot_mend(running: Up, client: Cluster) -> None:
+def test_the_next_run_works_after_ctrl_c_during_loading(running: Up, client: Cluster) -> None:
     process = begin(running.home.path, "--accounts", "200000", "--no-kill")
     eventually(lambda: has_rows(client, "demo_accounts", 2_000), 60)
     process.send_signal(signal.SIGINT)
@@ -141,7 +140,7 @@ def test_ctrl_c_while_it_loads_leaves_nothing_that_the_next_run_cannot_mend(runn
     ("options", "words"),
     [(["--accounts", "1"], "from 2 to"), (["--seconds", "x"], "whole number"), (["--clients", "0"], "from 1 to")],
 )
-def test_options_that_make_no_sense_are_refused(tmp_path: Path, options: list[str], words: str) -> None:
+def test_invalid_options_are_refused(tmp_path: Path, options: list[str], words: str) -> None:
     status, said = run(tmp_path / "nowhere", *options)
     assert status == 2
     assert words in said

@@ -1,4 +1,4 @@
-"""Django's own database with real processes: SQLite's one file written by many, and a PostgreSQL 15."""
+"""Tests Django's own database with real processes, as one SQLite file with many writers and as PostgreSQL 15."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.e2e.test_supervisor import eventually
 from tests.e2e.test_up import READY_S, Up, ports
 from txstore.config.home import Home, Shape
 
-# What web, worker and beat do to the file, without pauses: a run of each check, sessions, the schedule, thinning.
+# Writes what the web server, worker and beat write, without pauses: check results, sessions, schedules and thinning.
 WRITER = """
 import sys, uuid
 import django
@@ -49,7 +49,7 @@ for turn in range(int(sys.argv[1])):
 
 
 def new_home(path: Path) -> Home:
-    """Secrets, the folders of the broker, and nodes that nobody starts."""
+    """Creates a home with secrets and the broker's folders. Its nodes are never started."""
     home = Home(path)
     home.create(Shape(), {node: f"127.0.0.1:{node}" for node in (1, 2, 3)})
     return home
@@ -67,13 +67,13 @@ def environment(home: Home, **variables: str) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def url(request: pytest.FixtureRequest) -> str:
-    """A PostgreSQL as a URL that DATABASE_URL takes."""
+    """Returns a DATABASE_URL for the tests' PostgreSQL server."""
     found = dict(part.split("=") for part in request.getfixturevalue("postgres").split())
     return f"postgres://{found['user']}@{found['host']}:{found['port']}/{found['dbname']}"
 
 
 def database(url: str, name: str) -> str:
-    """A new database on that server."""
+    """Creates a database on that server and returns its URL."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {name}")
     return url.rpartition("/")[0] + f"/{name}"
@@ -94,7 +94,7 @@ def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_pat
 
 @contextmanager
 def reading(home: Home) -> Iterator[None]:
-    """Within a transaction that reads, as a slow page does."""
+    """Holds a read transaction open, as a slow page does."""
     with closing(sqlite3.connect(home.database_file, isolation_level=None)) as connection:
         connection.execute("BEGIN")
         connection.execute("SELECT count(*) FROM monitoring_checkresult").fetchone()
@@ -107,7 +107,7 @@ def prepare(known: dict[str, str]) -> None:
 
 
 def cut_off(url: str, name: str, seconds: float) -> None:
-    """End every connection to a database, and refuse new ones for a while: what a restart of the server looks like."""
+    """Imitates a restart by closing all connections to a database and refusing new ones for a while."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
         connection.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", [name])
@@ -116,7 +116,7 @@ def cut_off(url: str, name: str, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("pool", ["false", "true"])
-def test_up_keeps_everything_of_django_in_postgresql(url, tmp_path, pool):
+def test_up_keeps_all_django_tables_in_postgresql(url, tmp_path, pool):
     home, mine = Home(tmp_path / "home"), database(url, f"front_{pool}")
     variables = ports()
     up = Up(home, **variables, DATABASE_URL=f"{mine}?pool={pool}")
@@ -147,7 +147,7 @@ def test_up_keeps_everything_of_django_in_postgresql(url, tmp_path, pool):
 
 @contextmanager
 def worker_and_beat(known: dict[str, str], folder: Path) -> Iterator[dict[str, Path]]:
-    """Both, started alone; gives their logs. Neither may have ended by itself."""
+    """Runs only the worker and beat, and yields their logs. Neither may exit by itself."""
     celery = [sys.executable, "-m", "celery", "--app", "txstore.celery"]
     programs = {"worker": [*celery, "worker", "--pool=threads"], "beat": [*celery, "beat", "--pidfile="]}
     logs = {name: folder / name for name in programs}
@@ -174,7 +174,7 @@ def test_worker_and_beat_wait_for_the_migration_and_then_go_on(url, tmp_path):
         assert not any("Traceback" in log.read_text() for log in logs.values())
 
 
-def test_checks_go_on_when_redis_was_away(url, tmp_path):
+def test_checks_resume_after_a_redis_outage(url, tmp_path):
     mine = database(url, "without_redis")
     with redis_server() as redis, psycopg.connect(mine, autocommit=True) as connection:
         known = environment(new_home(tmp_path / "home"), DATABASE_URL=mine, TXSTORE_BROKER_URL=redis.url)
@@ -197,7 +197,7 @@ def start(command: list[str], known: dict[str, str], log: Path) -> subprocess.Po
         return subprocess.Popen(command, env=known, stdout=file, stderr=file, cwd=ROOT)
 
 
-def test_what_is_tested_of_the_watch_holds_on_postgresql_too(url):
+def test_the_monitoring_tests_also_pass_on_postgresql(url):
     tests = [str(ROOT / "tests" / name) for name in ("monitoring", "api/test_health.py", "test_database.py")]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests]
     ended = subprocess.run(

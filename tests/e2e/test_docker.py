@@ -1,7 +1,7 @@
-"""docker/: the composition is whole, and its commands do together what they are there for, each with its environment.
+"""Checks the files in docker/, and runs the compose services together, each with its environment.
 
-What the Dockerfile's RUN lines do is not part of this: `make image` does them in a Debian root, and then runs the same
-composition on what came out (TXSTORE_IMAGE names it).
+These tests do not execute the Dockerfile's RUN lines. `make image` does, and then runs them on the result, which
+TXSTORE_IMAGE names.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ TABLE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)"
 
 @contextmanager
 def django_database(directory: Path, compose: composition.Compose, address: str) -> Iterator[None]:
-    """PostgreSQL as its image starts it: a database, its owner with the password of the secret, on the usual port."""
+    """Starts PostgreSQL as its image would: on the usual port, with a database whose owner has the secret password."""
     settings = compose["services"]["postgres"]["environment"]
     password = (directory / "secrets" / Path(settings["POSTGRES_PASSWORD_FILE"]).name).read_text().strip()
     admin = f"host={address} port=5432 user=postgres dbname=postgres"
@@ -72,7 +72,7 @@ def composed(directory: Path, compose: composition.Compose, *left_out: str) -> I
 
 
 def ask(running: containers.Containers, method: str, path: str, body: Any = None) -> tuple[int, str]:
-    """(status, text) from the web server, with the token of the secret."""
+    """Sends a request with the API token, and returns (status, text)."""
     token = (running.directory / "secrets" / "api-token").read_text().strip()
     connection = http.client.HTTPConnection(running.address("web"), 8000, timeout=30)
     headers = {"Host": "localhost:8000", "Authorization": f"Bearer {token}", "Content-Type": "application/json"}
@@ -120,7 +120,7 @@ def test_every_service_with_a_health_check_is_healthy(running):
 
 
 def test_nodes_of_an_image_run_compiled(running):
-    """Without one, the services run this checkout's sources."""
+    """Without an image, the services run this checkout's sources."""
     wait_ready(running)
     code = "compiled" if os.environ.get("TXSTORE_IMAGE") else "interpreted"
     assert f"n1 runs {code} code" in running["n1"].log.read_text()
@@ -146,7 +146,7 @@ def test_the_worker_runs_the_checks_that_beat_sends_through_redis(running):
     def why() -> str:
         status, text = ask(running, "GET", "/api/v1/health")
         checks = {check["check"]: check for check in json.loads(text)["checks"]} if status == 200 else {}
-        checks.pop("self_check", None)  # is off at first
+        checks.pop("self_check", None)  # it is off by default
         silent = [name for name, check in checks.items() if check["stale"] or not check["enabled"]]
         well = checks and all(checks[name]["state"] == "ok" for name in ("node_answers", "group_leader", "canary"))
         return "" if well and not silent else f"{silent} {text}"
@@ -154,7 +154,7 @@ def test_the_worker_runs_the_checks_that_beat_sends_through_redis(running):
     containers.wait_until("every check has run", why, timeout=120)
 
 
-def test_the_worker_carries_out_what_operators_order_and_the_web_server_cannot(running):
+def test_the_worker_can_act_as_an_operator_and_the_web_server_cannot(running):
     wait_ready(running)
     status, text = ask(running, "PUT", "/api/v1/groups/s1/leader", {"node": 3})
     assert (status, json.loads(text)["leader"]) == (200, 3)
@@ -174,7 +174,7 @@ def test_a_credential_is_replaced_in_the_containers_while_they_run(running):
             cluster.status()
 
 
-def test_the_admin_of_the_secret_can_log_in(running):
+def test_the_admin_can_log_in_with_the_generated_password(running):
     """Django's users live in PostgreSQL: `prepare` has made the tables and the user there."""
     password = (running.directory / "secrets" / "admin-password").read_text().strip()
     script = (
@@ -201,7 +201,7 @@ def test_a_node_that_is_stopped_hands_over_ends_with_0_and_comes_back_with_its_d
         assert running["n1"].wait(composition.seconds(running.compose["services"]["n1"]["stop_grace_period"])) == 0
         ended = time.monotonic()
         containers.wait_until("other nodes lead all groups", lambda: without_leader(others))
-        # Nobody had to notice by a time-out that n1 is gone.
+        # The handover was faster than any timeout that would have detected n1's absence.
         assert time.monotonic() - ended < 5
         assert running["n1"].run(["python", "-m", "nodes", "check"]).returncode == 1
         running["n1"].start()
@@ -238,7 +238,7 @@ def without_leader(cluster: Cluster) -> str:
         ("n1", "build", {"context": ".."}, "one service builds the image, and the others take it"),
     ],
 )
-def test_what_is_wrong_in_a_composition_is_told(service, key, value, words):
+def test_each_mistake_in_a_composition_is_reported(service, key, value, words):
     compose = composition.read()
     compose["services"][service][key] = value
     assert words in composition.complaints(compose)
@@ -254,14 +254,14 @@ def test_what_is_wrong_in_a_composition_is_told(service, key, value, words):
         ("n1", "TXSTORE_NODE", "2", "n2: n1 cannot be reached at n1:7101"),
     ],
 )
-def test_a_wrong_variable_of_a_composition_is_told(service, variable, value, words):
+def test_a_wrong_variable_in_a_composition_is_reported(service, variable, value, words):
     compose = composition.read()
     variables = {**compose["services"][service]["environment"], variable: value}
     compose["services"][service]["environment"] = {name: each for name, each in variables.items() if each is not None}
     assert words in composition.complaints(compose)
 
 
-def test_a_secret_that_the_script_does_not_make_is_told():
+def test_a_secret_that_the_script_does_not_create_is_reported():
     compose = composition.read()
     compose["secrets"]["certificate"] = {"file": "secrets/certificate"}
     assert "secrets: secrets/certificate is not made by secrets.sh" in composition.complaints(compose)
@@ -290,7 +290,7 @@ def test_an_instruction_that_is_not_known_is_refused():
         image.parse("FROM debian:bookworm-slim\nADD x y\n")
 
 
-def test_the_context_holds_what_is_copied_and_nothing_that_is_private():
+def test_the_build_context_has_the_copied_files_and_no_private_ones():
     files = image.context_files()
     assert {"manage.py", "requirements.txt", "nodes/__main__.py", "txstore/wsgi.py", "docs/errors.md"} <= set(files)
     product = {"nodes", "monitoring", "txstore", "templates", "docs"}

@@ -1,4 +1,4 @@
-"""The examples of the documents, run as they stand on a real cluster, with the output that they show."""
+"""Runs the documentation's examples unchanged on a real cluster, and compares their output."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from txstore import store
 from txstore.config.home import Home
 
 DOCS = ROOT / "docs"
-# A block in a language, and the block without one that follows it with nothing between: what it prints.
+# Matches a code block with a language, and its output if a block without a language follows directly.
 EXAMPLE = re.compile(r"^```(\w+)\n(.*?)^```\n(?:\n```\n(.*?)^```$)?", re.MULTILINE | re.DOTALL)
 
 
 def examples(page: Path, language: str) -> list[tuple[str, str]]:
-    """(code, what it prints) of each block in that language."""
+    """Returns (code, expected output) for each block in that language."""
     return [(code, shown or "") for name, code, shown in EXAMPLE.findall(page.read_text()) if name == language]
 
 
 @pytest.fixture
 def at_home(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, settings: Any) -> Iterator[LocalCluster]:
-    """This process, and those that it starts, have the home of the cluster."""
+    """Points this process and its children at the cluster's home."""
     monkeypatch.setenv("TXSTORE_HOME", str(local_cluster.directory))
     settings.HOME = Home(local_cluster.directory)
     monkeypatch.setattr(store, "_cluster", None)
@@ -101,8 +101,8 @@ def test_the_reference_names_every_call_and_option() -> None:
         )
 
 
-def test_a_program_of_its_own_is_typed_by_the_client(tmp_path: Path) -> None:
-    """What a user's mypy makes of both forms, and that it finds what is wrong."""
+def test_mypy_can_check_a_users_program_against_the_client(tmp_path: Path) -> None:
+    """It must accept correct uses of both clients, and find the wrong ones."""
     program = tmp_path / "program.py"
     program.write_text(
         "from nodes.client import Cluster, Rows, aio\n"

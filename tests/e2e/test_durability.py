@@ -1,8 +1,8 @@
-"""kill -9 leaves the page cache, so it cannot show durability: here strace shows what reached the disk before a reply.
+"""Uses strace to check what was synced before a reply. kill -9 cannot show that, because the page cache survives it.
 
-Three nodes run under strace, which also makes each fdatasync slower, so that an answer that does not wait for it comes
-first for certain. Before the reply to a write leaves, two of three nodes have synced each journal write that it rests
-on: the prepares of its shards, and what holds its commit timestamp (the decision, or the entry of a one-shard commit).
+strace also slows down each fdatasync, so a reply that does not wait for one certainly comes first. Before the reply to
+a write is sent, two of three nodes must have synced each record that it depends on: its shards' prepares, and the
+record with its commit timestamp (the decision, or the entry of a single-shard commit).
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ INSERT = "INSERT INTO notes (id, note) VALUES ($1, $2) RETURNING note"
 
 
 class Traced:
-    """One write to a traced cluster: the marks in its rows, its reply, and the calls of each node."""
+    """Describes one write to a traced cluster: its reply, the marks in its rows, and the client's ports."""
 
     def __init__(self, reply: Reply, marks: list[bytes], ports: set[int]) -> None:
         self.reply, self.marks, self.ports = reply, marks, ports
 
     def unsafe(self, nodes: list[list[trace.Call]]) -> list[str]:
-        """What the reply rests on and was not safe on a quorum when the reply left; [] when all was."""
+        """Lists the records that no quorum had synced when the reply was sent."""
         sent = trace.sent_at(nodes, self.marks[0], self.ports)
         assert sent is not None, "the reply must be found in the trace"
         found = []
@@ -46,13 +46,13 @@ class Traced:
 
 
 def key_pairs(shards: int) -> tuple[int, int, int]:
-    """Three keys, the last two on different shards."""
+    """Returns three keys, of which the last two are on different shards."""
     homes = {key: shard_of_slot(shard_slot(("INT",), (key,)), shards) for key in range(1, 100)}
     return 1, 2, next(key for key in homes if key > 2 and homes[key] != homes[2])
 
 
 def write_under_strace(directory: Path, code: Path) -> list[str]:
-    """What was unsafe in a write of one shard and in one of two, by nodes that run `code`."""
+    """Writes to one shard and to two, on nodes that run `code`. Returns the durability violations."""
     cluster = LocalCluster(directory / "home", restart_s=None, code=code)
     traces = {node: directory / f"trace-n{node}" for node in cluster.numbers}
     try:
@@ -72,7 +72,7 @@ def write_under_strace(directory: Path, code: Path) -> list[str]:
 
 
 def write(client: Cluster, keys: list[int]) -> Traced:
-    """One transaction that inserts these keys."""
+    """Inserts these keys in one transaction."""
     marks = [f"mark-{uuid.uuid4()}" for _ in keys]
     reply = client.execute_many([(INSERT, [key, mark]) for key, mark in zip(keys, marks, strict=True)], expect_rows=1)
     assert len(reply.shards) == len(keys), "each key is on a shard of its own"
@@ -80,7 +80,7 @@ def write(client: Cluster, keys: list[int]) -> Traced:
 
 
 def code_with(patch: Path, directory: Path) -> Path:
-    """A copy of the nodes' code with the patch in it; a patch that no longer applies is an error."""
+    """Returns a patched copy of the nodes' code. Fails if the patch no longer applies."""
     code = directory / "code"
     shutil.copytree(ROOT / "nodes", code / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
     command = ["patch", "--strip=1", "--fuzz=0", "--forward", "--batch", f"--directory={code}", f"--input={patch}"]
@@ -89,12 +89,12 @@ def code_with(patch: Path, directory: Path) -> Path:
     return code
 
 
-def test_a_reply_leaves_after_a_quorum_has_synced_what_it_rests_on(tmp_path: Path) -> None:
+def test_a_reply_is_sent_only_after_a_quorum_has_synced_its_records(tmp_path: Path) -> None:
     assert write_under_strace(tmp_path, ROOT) == []
 
 
 @pytest.mark.parametrize("patch", PLANTED, ids=lambda patch: patch.stem)
-def test_a_store_that_does_not_wait_for_its_disk_is_found_out(patch: Path, tmp_path: Path) -> None:
+def test_a_node_that_does_not_wait_for_its_disk_is_detected(patch: Path, tmp_path: Path) -> None:
     assert write_under_strace(tmp_path, code_with(patch, tmp_path)) != []
 
 

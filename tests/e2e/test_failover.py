@@ -1,4 +1,4 @@
-"""Two rounds of `make failover`, one of each kind, and some seconds without a fault. Times are printed, not judged."""
+"""Runs one round of `make failover` per fault, and a few seconds without faults. Times are only printed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_a_lost_leader_is_replaced_and_no_write_is_lost_or_doubled(running: Fail
         assert seen.shard_s is not None, "a row of a shard that the lost node led is written again"
         assert seen.transfer_s is not None, "so is a transfer that its coordinator group has to decide"
         assert None not in (seen.keyed_s, seen.bare_s), "clients that know the lost node write again, too"
-        assert seen.election_s > 0, "the nodes tell when the next leader serves"
+        assert seen.election_s > 0, "the nodes report when the next leader serves"
         assert seen.back_s == pytest.approx(seen.election_s + seen.recovery_s + seen.client_s)
     assert elections.misplaced(running.cluster.status()) == {}
 
@@ -45,11 +45,11 @@ def played(*back_s: float) -> list[Round]:
     return [Round(number, KILL, Aim(), shard_s=0.1, transfer_s=seconds) for number, seconds in enumerate(back_s, 1)]
 
 
-def test_a_bound_that_is_missed_is_told() -> None:
+def test_a_missed_bar_is_reported() -> None:
     assert rounds.missed_by(played(0.5, 1.5, 3.0)) == []
     assert rounds.missed_by(played(0.5, 1.4, 3.1))[-1] == "all, 3 rounds: most 3.10 s, at most 3.0 s is allowed"
     assert rounds.missed_by(played(0.5, 1.6, 2.0))[-1] == "all, 3 rounds: median 1.60 s, at most 1.5 s is allowed"
-    assert rounds.missed_by([Round(1, STOP, Aim(), shard_s=0.1)]) != [], "what did not come back is late"
+    assert rounds.missed_by([Round(1, STOP, Aim(), shard_s=0.1)]) != [], "a failed write misses the bar"
     assert rounds.missed_by([*played(0.1, 0.1), Round(3, STOP, Aim(), shard_s=1.6, transfer_s=1.6)]) == [
         "stop, 1 rounds: median 1.60 s, at most 1.5 s is allowed"
     ]
@@ -74,7 +74,7 @@ def test_an_epoch_that_rises_is_an_election() -> None:
     assert elections.risen(before, after) == {"s1": 2, "c1": 1}
 
 
-def test_a_row_that_is_not_as_it_was_told_is_found() -> None:
+def test_a_row_that_contradicts_the_writers_results_is_found() -> None:
     told = writers.Told.__new__(writers.Told)
     told.sums, told.unnamed = writers.Counter({("counters", 7): 3}), writers.Counter({("counters", 7): 1})
     assert told.judge("counters", {7: 3}, 0) == told.judge("counters", {7: 4}, 0) == []

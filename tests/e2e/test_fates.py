@@ -1,4 +1,4 @@
-"""Fate and fence of every kind of transaction, asked at every node; and what a fence does to one that is open."""
+"""Tests fate and fence for every kind of transaction at every node, including open transactions."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClu
 
 @pytest.fixture(scope="module")
 def clients(local_cluster: LocalCluster) -> Iterator[dict[int, Cluster]]:
-    """One for each node alone."""
+    """Yields a separate client for each node."""
     made = {node: local_cluster.client(node) for node in local_cluster.numbers}
     yield made
     for each in made.values():
         each.close()
 
 
-# -- kinds: each makes one at the node of its client, and gives its id, or its key
+# -- each of these creates one kind of transaction at its client's node, and returns its id or key
 
 
 def refused(client: Cluster, steps: list[tuple[str, list[int]]]) -> str:
@@ -222,7 +222,7 @@ def test_a_function_whose_transaction_is_fenced_is_not_run_again(clients: dict[i
     assert len(calls) == 1
 
 
-def test_a_client_that_does_not_know_the_holder_is_told_at_once_that_it_is_dead(tmp_path: Path) -> None:
+def test_a_forwarded_request_fails_at_once_if_the_transactions_node_is_dead(tmp_path: Path) -> None:
     with served(tmp_path / "cluster", restart_s=None) as cluster, cluster.client(2) as other:
         create_accounts(other)
         with cluster.client(1) as holding:

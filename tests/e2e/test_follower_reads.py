@@ -1,4 +1,4 @@
-"""Follower reads on real processes: the replicas of one node answer while all others stand still."""
+"""Tests follower reads on real processes: one node's replicas answer while all other nodes are stopped."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ALL = "SELECT id, value FROM near ORDER BY id"
 
 @pytest.fixture(scope="module")
 def made_at(local_cluster: LocalCluster) -> int:
-    """The token of what put the rows there; they lie on all shards."""
+    """Inserts rows on all shards, and returns the session token of that write."""
     with local_cluster.client() as client:
         client.execute("CREATE TABLE near (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
         rows = ", ".join(f"({id}, 0)" for id in ROWS)
@@ -33,7 +33,7 @@ def read(client: Cluster, staleness: float = 300, token: int = 0, timeout: float
 
 
 def until_near(client: Cluster, token: int) -> Reply:
-    """Two reads of one timestamp: the leaders read each at a fresh one, so a replica here has answered."""
+    """Reads until a timestamp repeats. Leaders always use a fresh one, so the local replicas must have answered."""
     ends_at, before = time.monotonic() + WAIT_S, 0
     while time.monotonic() < ends_at:
         reply = read(client, token=token)
@@ -46,7 +46,7 @@ def until_near(client: Cluster, token: int) -> Reply:
 
 @contextmanager
 def alone(cluster: LocalCluster, node: int) -> Iterator[None]:
-    """All other nodes are stopped (SIGSTOP): no group has a majority."""
+    """Stops all other nodes with SIGSTOP, so that no group has a majority."""
     others = [number for number in cluster.numbers if number != node]
     for other in others:
         cluster.pause(other)
@@ -58,7 +58,7 @@ def alone(cluster: LocalCluster, node: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("node", [1, 3])
-def test_a_node_answers_by_its_replicas_while_all_others_stand_still(
+def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
     local_cluster: LocalCluster, made_at: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
@@ -80,7 +80,7 @@ def test_a_node_answers_by_its_replicas_while_all_others_stand_still(
 
 
 @pytest.mark.parametrize("node", [1, 3])
-def test_a_node_reads_a_closed_past_again_while_all_others_stand_still(
+def test_a_node_rereads_a_closed_timestamp_while_all_others_are_stopped(
     local_cluster: LocalCluster, made_at: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
@@ -93,7 +93,7 @@ def test_a_node_reads_a_closed_past_again_while_all_others_stand_still(
                 client.query(ALL, timeout=1, as_of=later + (1 << 20))
 
 
-def test_what_is_too_old_for_the_caller_is_read_anew(local_cluster: LocalCluster, made_at: int) -> None:
+def test_a_replica_that_is_too_stale_does_not_answer(local_cluster: LocalCluster, made_at: int) -> None:
     with local_cluster.client(2) as client:
         until_near(client, made_at)
         with alone(local_cluster, 2):
@@ -102,7 +102,7 @@ def test_what_is_too_old_for_the_caller_is_read_anew(local_cluster: LocalCluster
                 read(client, staleness=0.5, timeout=1)
 
 
-def test_a_session_sees_its_own_past_at_every_node(local_cluster: LocalCluster, made_at: int) -> None:
+def test_a_session_sees_its_own_writes_at_every_node(local_cluster: LocalCluster, made_at: int) -> None:
     clients = [local_cluster.client(node) for node in local_cluster.numbers]
     clients[0].execute("CREATE TABLE own (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
     clients[0].execute("INSERT INTO own (id, value) VALUES (7, 0), (8, 0)")
@@ -118,7 +118,7 @@ def test_a_session_sees_its_own_past_at_every_node(local_cluster: LocalCluster, 
         client.close()
 
 
-def test_what_does_not_go_with_it_is_refused(local_cluster: LocalCluster, made_at: int) -> None:
+def test_conflicting_or_invalid_options_are_refused(local_cluster: LocalCluster, made_at: int) -> None:
     with local_cluster.client() as client:
         with pytest.raises(BadRequest, match="max_staleness_ms reads the past"):
             client.execute_many([("UPDATE near SET value = 9", ())], max_staleness=5)
@@ -135,7 +135,7 @@ def test_what_does_not_go_with_it_is_refused(local_cluster: LocalCluster, made_a
 
 
 def test_a_token_never_goes_back(local_cluster: LocalCluster) -> None:
-    """Also by what changes nothing, on a shard that has seen little, and by the repeat of an old key."""
+    """This also holds for a write that changes nothing on a quiet shard, and for the repeat of an old key."""
     key = str(uuid4())
     with local_cluster.client() as client:
         client.execute("CREATE TABLE tokens (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")

@@ -1,4 +1,4 @@
-"""A cluster that lets go of nearly everything nearly at once: what must not be lost is not."""
+"""Checks that a cluster with very short retention and aggressive compaction loses no data."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def wait_until(holds: Callable[[], bool], words: str) -> None:
 
 
 def count_up(client: Cluster, shards: int, times: int) -> str:
-    """`times` writes on every shard; the id of the last transaction, which is on all of them."""
+    """Runs `times` transactions that each write every shard, and returns the id of the last."""
     rows = sorted(bank.counter_ids(shards).values())
     id = ""
     for _ in range(times):
@@ -54,25 +54,25 @@ def count_up(client: Cluster, shards: int, times: int) -> str:
 
 
 def replicas_of(cluster: LocalCluster, node: int) -> dict[str, dict[str, Any]]:
-    """Group -> what the node says of its replica."""
+    """Returns the status of the node's replica in each group."""
     return {group["group"]: group["replicas"][0] for group in cluster.statistics(node)["groups"]}
 
 
 def counted(client: Cluster) -> set[int]:
-    """The values of all counters, on one snapshot."""
+    """Reads the values of all counters on one snapshot."""
     return {value for _, value in client.query(bank.READ_COUNTERS)}
 
 
 def test_a_node_that_was_away_for_longer_than_logs_are_kept_takes_over_stores(cluster: LocalCluster) -> None:
     ends = {group: replica["last_slot"] for group, replica in replicas_of(cluster, 3).items()}
     cluster.kill(3)
-    wait_until(lambda: not cluster.alive(3), "n3 lives on")
+    wait_until(lambda: not cluster.alive(3), "n3 is still running")
     with cluster.client(1, 2) as client:
         before = counted(client)
         count_up(client, cluster.shards, 150)
 
         def compacted() -> bool:
-            """On both nodes that are there: each leads some of the shards."""
+            """Checks both running nodes, because each leads some of the shards."""
             replicas = [replicas_of(cluster, node) for node in (1, 2)]
             return all(each[f"s{s}"]["first_slot"] > ends[f"s{s}"] + 1 for each in replicas for s in range(1, 7))
 
@@ -82,7 +82,7 @@ def test_a_node_that_was_away_for_longer_than_logs_are_kept_takes_over_stores(cl
         taken_over = {group: replica["stores_taken_over"] for group, replica in replicas_of(cluster, 3).items()}
         assert all(taken_over[f"s{shard}"] == 1 for shard in range(1, 7)), taken_over
     cluster.kill(1)  # now n3 is needed for every majority
-    wait_until(lambda: not cluster.alive(1), "n1 lives on")
+    wait_until(lambda: not cluster.alive(1), "n1 is still running")
     with cluster.client(2, 3) as client:
         last = count_up(client, cluster.shards, 3)
         assert client.fate(last).state == COMMITTED
@@ -91,7 +91,7 @@ def test_a_node_that_was_away_for_longer_than_logs_are_kept_takes_over_stores(cl
     cluster.wait_ready(WAIT_S, caught_up=True)
 
 
-def test_all_nodes_killed_find_everything_although_old_segments_are_gone(cluster: LocalCluster) -> None:
+def test_all_data_survives_killing_all_nodes_after_old_segments_were_deleted(cluster: LocalCluster) -> None:
     with cluster.client() as client:
         before = counted(client)
         times = 60
@@ -102,13 +102,13 @@ def test_all_nodes_killed_find_everything_although_old_segments_are_gone(cluster
             times += 20
             return all(cluster.statistics(node)["journal"]["released"] > 1 for node in cluster.numbers)
 
-        wait_until(released, "no segment of a journal was let go of")
+        wait_until(released, "no segment of a journal was released")
         count_up(client, cluster.shards, 60)
     for node in cluster.numbers:
         journal = cluster.home(node) / "data"
         assert not (journal / "segment-000000000001").exists()
         cluster.kill(node)
-    wait_until(lambda: not any(cluster.alive(node) for node in cluster.numbers), "a node lives on")
+    wait_until(lambda: not any(cluster.alive(node) for node in cluster.numbers), "a node is still running")
     for node in cluster.numbers:
         cluster.start(node)
     cluster.wait_ready(WAIT_S, caught_up=True)
@@ -116,7 +116,7 @@ def test_all_nodes_killed_find_everything_although_old_segments_are_gone(cluster
         assert counted(client) == {value + times for value in before}
 
 
-def test_fates_expire_and_history_goes(cluster: LocalCluster) -> None:
+def test_fates_expire(cluster: LocalCluster) -> None:
     with cluster.client() as client:
         row = min(bank.counter_ids(cluster.shards).values())
         id = client.execute_many([(bank.COUNT_UP, [row])]).id
@@ -130,23 +130,23 @@ def test_fates_expire_and_history_goes(cluster: LocalCluster) -> None:
         assert client.fence(id).state == EXPIRED
 
 
-def test_a_copy_that_breaks_off_at_any_moment_is_begun_again(cluster: LocalCluster) -> None:
+def test_an_interrupted_copy_starts_again(cluster: LocalCluster) -> None:
     cluster.kill(2)
-    wait_until(lambda: not cluster.alive(2), "n2 lives on")
+    wait_until(lambda: not cluster.alive(2), "n2 is still running")
     with cluster.client(1, 3) as client:
         count_up(client, cluster.shards, 150)
         before = counted(client)
-        for pause_s in (0.3, 0.5, 0.7, 0.9):  # a node needs about half a second to be there
+        for pause_s in (0.3, 0.5, 0.7, 0.9):  # a node needs about half a second to start
             cluster.start(2)
             time.sleep(pause_s)
             cluster.kill(2)
-            wait_until(lambda: not cluster.alive(2), "n2 lives on")
+            wait_until(lambda: not cluster.alive(2), "n2 is still running")
         cluster.start(2)
         cluster.wait_ready(WAIT_S, caught_up=True)
         count_up(client, cluster.shards, 1)
         assert counted(client) == {value + 1 for value in before}
     cluster.kill(3)
-    wait_until(lambda: not cluster.alive(3), "n3 lives on")
+    wait_until(lambda: not cluster.alive(3), "n3 is still running")
     with cluster.client(1, 2) as client:
         wait_until(lambda: answers(client), "nobody serves without n3")
         assert counted(client) == {value + 1 for value in before}
@@ -161,7 +161,7 @@ def answers(client: Cluster) -> bool:
         return False
 
 
-def test_nothing_of_a_store_is_left_that_is_not_in_use(cluster: LocalCluster) -> None:
+def test_no_unused_store_file_remains(cluster: LocalCluster) -> None:
     for node in cluster.numbers:
         folder: Path = cluster.home(node) / "data" / "engines"
         names = [path.name for path in folder.iterdir() if not path.name.endswith(("-wal", "-shm"))]

@@ -1,7 +1,7 @@
-"""Disks that others fill and clear again, and nodes without a free descriptor: real nodes on a small file system.
+"""Runs real nodes on a small disk that fills up, and without free file descriptors.
 
-Reads go on, writes are refused in words, no acknowledged row is lost, and within ten seconds after the cause has gone
-all is as before. No node may end by itself meanwhile.
+Reads must continue, writes must be refused with a reason, and no acknowledged row may be lost. Nodes must not exit, and
+must recover within ten seconds after the cause is gone.
 """
 
 from __future__ import annotations
@@ -61,18 +61,18 @@ class Writer:
         return True
 
     def until_taken(self) -> float:
-        """The seconds until a write is taken."""
+        """Returns the seconds until a write succeeds."""
         begun = time.monotonic()
         while not self.try_one(timeout=1):
             assert time.monotonic() - begun < RECOVERS_S, f"writes are still refused: {self.refused[-1]}"
         return time.monotonic() - begun
 
     def missing(self) -> set[int]:
-        """Acknowledged rows that are not there."""
+        """Returns the acknowledged rows that are missing."""
         return set(self.acknowledged) - {row for (row,) in self._client.query("SELECT id FROM notes")}
 
 
-def test_a_node_keeps_its_word_while_nobody_else_writes_or_makes_room(disk: Path) -> None:
+def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path) -> None:
     reserve, answers = Reserve(disk), []
     for used in [*range(0, 300, 5), *range(300, -1, -5)]:
         with (disk / "filler").open("ab") as file, suppress(OSError):
@@ -118,7 +118,7 @@ def test_nothing_is_lost_when_not_even_the_reserve_is_left_and_a_node_is_killed(
 
 @contextmanager
 def without_descriptors(pid: int) -> Iterator[None]:
-    """The process can open nothing and accept nobody, for it has more open than it may."""
+    """Lowers the process's file limit below its current use, so that it can neither open nor accept anything."""
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     in_use = len(list(Path(f"/proc/{pid}/fd").iterdir()))
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (in_use // 2, limits[1]))
@@ -128,7 +128,7 @@ def without_descriptors(pid: int) -> Iterator[None]:
         resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
 
 
-def test_a_node_without_a_free_descriptor_lives_and_catches_up_when_it_has_some(local_cluster: LocalCluster) -> None:
+def test_a_node_without_free_descriptors_survives_and_catches_up_later(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         writer = Writer(client)
         writer.write(1)

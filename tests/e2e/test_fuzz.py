@@ -1,6 +1,6 @@
-"""Whatever the API's own document allows or forbids to send, the answer is one that it describes, and never a fault.
+"""Checks that every valid or invalid request gets a response that the OpenAPI document describes, and no crash.
 
-TXSTORE_FUZZ_S is the time to spend, in seconds (25): longer runs find more.
+TXSTORE_FUZZ_S sets the duration in seconds (25 by default). Longer runs find more.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.e2e.web import WebServer
 VALUES = [
     "", "0", "1", "-1", "1.5", "9" * 30, "x" * 3_000, "%00", "%FF%FE", "%ED%A0%80", "%F0%9F%98%80", "%2e%2e%2f", "[]",
 ]  # fmt: skip
-PARAMETERS = [  # of our libraries, and of Django's admin
+PARAMETERS = [  # our libraries and Django's admin read these
     "lang", "version", "format", "script", "next", "id", "filter", "after", "successor", "s", "extended",
     "p", "q", "o", "e", "all", "_popup", "_to_field", "_changelist_filters", "_facets", "id__in", "id__exact",
     "id__isnull", "state", "check_name", "at__gte", "date_joined__year", "user__id__exact", "groups__id__exact",
@@ -60,7 +60,7 @@ def web(local_cluster: LocalCluster) -> Iterator[WebServer]:
 
 
 def fuzz(web: WebServer, folder: Path, seconds: int) -> subprocess.CompletedProcess[str]:
-    """One run of schemathesis in `folder` against the server, from the document that it publishes."""
+    """Runs schemathesis in `folder`, with the document that the server publishes."""
     settings = ROOT / "tests" / "e2e" / "fuzz" / "schemathesis.toml"
     command = [sys.executable, "-m", "schemathesis.cli", "--config-file", str(settings), "run"]
     command += [f"http://{web.address}/api/schema/", "--header", f"Authorization: Bearer {web.token}"]
@@ -88,7 +88,7 @@ def test_every_answer_is_one_that_the_document_describes(
 
 
 def addresses_to_try(seconds: float) -> Iterator[tuple[str, dict[str, str]]]:
-    """Pages with parameters and headers that their libraries read, and values that nobody expects."""
+    """Yields pages with unexpected values in the parameters and headers that their libraries read."""
     rng, deadline = random.Random(), time.monotonic() + seconds
     pages = [path for path in addresses() if not path.startswith("/api/v1/")]
     while time.monotonic() < deadline:
@@ -100,7 +100,7 @@ def addresses_to_try(seconds: float) -> Iterator[tuple[str, dict[str, str]]]:
 
 @pytest.mark.timeout(SECONDS + 240)
 def test_no_page_fails_whatever_its_address_and_headers_say(web: WebServer, local_cluster: LocalCluster) -> None:
-    """Asked by nobody, and by a user of staff who may see everything."""
+    """Each page is requested anonymously and as a superuser."""
     staff = AdminDoor(web.address)
     staff.log_in(web.password)
     tried = 0
@@ -116,7 +116,7 @@ def test_no_page_fails_whatever_its_address_and_headers_say(web: WebServer, loca
     assert faults(local_cluster.directory) == []
 
 
-def test_a_trace_in_a_log_is_found(tmp_path: Path) -> None:
+def test_a_traceback_in_a_log_is_found(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     (tmp_path / "nodes" / "n1").mkdir(parents=True)
     (tmp_path / "logs" / "web").write_text("a line\n")

@@ -1,4 +1,4 @@
-"""The short version of `make harm`, and that its judgement can fail. Times are printed; `make harm` judges them."""
+"""Checks that the verdicts of `make harm` can fail. test_one_caller.py runs its short version."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.e2e.harm.others import EVERY_S, READ, Figures, due, figures
 from tests.e2e.harm.play import Round, lanes_of
 
 
-def test_a_stall_counts_for_all_who_were_due_meanwhile() -> None:
+def test_a_stall_counts_for_every_request_that_was_due_during_it() -> None:
     met = figures(
         due(READ, 0.0, 10.0, "") + [each for n in range(800) for each in due(READ, 10 + n * EVERY_S, 0.01, "")]
     )
@@ -30,7 +30,7 @@ def test_every_bar_can_be_missed() -> None:
     assert slow.missed(judge_times=False) == []
 
 
-def test_every_attack_is_tried_by_all_who_have_the_rights() -> None:
+def test_every_attack_is_tried_by_every_attacker_with_the_rights() -> None:
     attacks = list(all_attacks().values())
     assert len(attacks) >= 25
     for rights, number in ((STRANGER, 3), (READER, 3), (WRITER, 11)):

@@ -1,4 +1,4 @@
-"""Long statements run in helper processes: others do not wait for them, and they end when nobody wants them."""
+"""Checks that long statements run in helper processes, block no other requests, and stop when they are abandoned."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.e2e.cluster import LocalCluster, descendants, served
 
 WAIT_S = 60.0
 ROWS = 3_000
-# Each row takes about a millisecond: minutes for all of them, where SQLite is interrupted only between two functions.
+# This takes minutes in total. Each LIKE takes about a millisecond, and SQLite can be interrupted only between them.
 SLOW = " AND ".join(f"repeated NOT LIKE '%{'a_' * (80 + number)}c%'" for number in range(20))
 
 
@@ -33,7 +33,7 @@ def table(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 
 def helpers(cluster: LocalCluster) -> dict[int, float]:
-    """Process id of each helper of a node of ours -> seconds of CPU time that it has used."""
+    """Returns the CPU seconds of each helper process, by pid."""
     found: dict[int, float] = {}
     nurseries = [pid for node in cluster.processes.values() for pid in descendants(node.pid)[:1]]
     for pid in (pid for nursery in nurseries for pid in descendants(nursery)):
@@ -62,7 +62,7 @@ def are_at_rest(cluster: LocalCluster) -> bool:
     ],
     ids=["read", "update", "locked read", "delete"],
 )
-def test_others_go_on_while_a_long_statement_runs_and_it_ends_with_its_time(
+def test_a_long_statement_blocks_no_reads_and_stops_at_its_timeout(
     local_cluster: LocalCluster, table: Cluster, sql: str
 ) -> None:
     led = {group["group"]: group["leader"] for group in local_cluster.status()["groups"]}
@@ -86,7 +86,7 @@ def test_others_go_on_while_a_long_statement_runs_and_it_ends_with_its_time(
 def wait_for_rest(cluster: LocalCluster) -> None:
     deadline = time.monotonic() + WAIT_S
     while not are_at_rest(cluster):
-        assert time.monotonic() < deadline, "a helper works on for nobody"
+        assert time.monotonic() < deadline, "a helper is still running an abandoned statement"
 
 
 def test_a_statement_ends_when_its_client_closes_the_connection(local_cluster: LocalCluster, table: Cluster) -> None:
@@ -99,9 +99,7 @@ def test_a_statement_ends_when_its_client_closes_the_connection(local_cluster: L
     wait_for_rest(local_cluster)
 
 
-def test_a_helper_that_is_killed_costs_its_statement_and_nothing_else(
-    local_cluster: LocalCluster, table: Cluster
-) -> None:
+def test_killing_a_helper_fails_only_its_statement(local_cluster: LocalCluster, table: Cluster) -> None:
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(table.execute, f"UPDATE long_ones SET value = 2 WHERE {SLOW}", timeout=20.0)
         deadline = time.monotonic() + WAIT_S
@@ -137,7 +135,7 @@ def _is_alive(pid: int) -> bool:
 
 
 def test_a_statement_may_take_longer_than_a_turn_of_the_loop(table: Cluster) -> None:
-    """It was refused after 50 ms of CPU time before."""
+    """Before there were helpers, it was refused after 50 ms of CPU time."""
     reply = table.execute(
         "UPDATE long_ones SET value = value + length(repeated) WHERE repeated LIKE '%a%b'", timeout=60.0
     )
@@ -154,12 +152,12 @@ def test_a_statement_may_take_longer_than_a_turn_of_the_loop(table: Cluster) -> 
     ],
     ids=["a read", "a write", "a long text"],
 )
-def test_what_a_statement_does_wrong_in_a_helper_is_told_to_its_client(table: Cluster, sql: str, sqlstate: str) -> None:
+def test_an_error_in_a_helper_reaches_the_client(table: Cluster, sql: str, sqlstate: str) -> None:
     with pytest.raises(StoreError) as caught:
         table.execute(sql)
     assert caught.value.info.sqlstate == sqlstate
 
 
-def test_a_result_that_is_too_large_is_told_as_such(table: Cluster) -> None:
+def test_an_oversized_result_raises_too_large(table: Cluster) -> None:
     with pytest.raises(TooLarge):
         table.query("SELECT repeated, repeated, repeated FROM long_ones", timeout=60.0)

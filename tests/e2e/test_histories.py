@@ -1,4 +1,4 @@
-"""What clients are told while faults of every kind strike is strictly serializable; and the faults are real ones."""
+"""Checks that the clients' history is strictly serializable under all kinds of faults, and that the faults are real."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_nothing_is_written_while_all_messages_between_nodes_are_dropped(cluster
         assert [2] in client.query("SELECT id FROM dropped", timeout=30)
 
 
-def test_a_node_whose_clock_is_hours_off_serves_with_it(cluster: FaultyCluster) -> None:
+def test_a_node_whose_clock_is_hours_off_still_serves(cluster: FaultyCluster) -> None:
     cluster.hours = dict.fromkeys(cluster.numbers, 0) | {2: 3}
     for node in cluster.numbers:
         cluster.kill(node)
@@ -60,7 +60,7 @@ def test_a_node_whose_clock_is_hours_off_serves_with_it(cluster: FaultyCluster) 
 
 
 def is_ahead(cluster: FaultyCluster, node: int) -> int | None:
-    """Hours, None while it does not answer."""
+    """Returns the node's clock offset in hours, or None if it does not answer."""
     try:
         return round((cluster.statistics(node)["clock_ms"] - time.time() * 1000) / HOUR_MS)
     except StoreError:

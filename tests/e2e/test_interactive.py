@@ -1,4 +1,4 @@
-"""Interactive transactions on a real cluster: what they see of each other, how they end, and what is left of them."""
+"""Tests the isolation, commit, abort and cleanup of interactive transactions on a real cluster."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ READ = "SELECT balance FROM held WHERE id = $1"
 
 @pytest.fixture(scope="module")
 def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """As everywhere, but a client that asks nothing is left sooner."""
+    """Runs the usual cluster with a shorter idle timeout."""
     with served(tmp_path_factory.mktemp("cluster"), constants={"interactive_idle_ms": IDLE_MS}) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:
-    """A client of all nodes, and twelve accounts over all shards."""
+    """Creates twelve accounts across the shards, and yields a client of all nodes."""
     with local_cluster.client() as client:
         create_accounts(client)
         yield client
@@ -61,7 +61,7 @@ def total(client: Cluster) -> int:
     return int(client.query("SELECT sum(balance) FROM held")[0][0])
 
 
-# -- what is seen
+# -- visibility
 
 
 def test_a_transaction_sees_its_own_writes_and_nobody_else_does(bank: Cluster) -> None:
@@ -81,7 +81,7 @@ def test_a_transaction_sees_its_own_writes_and_nobody_else_does(bank: Cluster) -
     bank.execute(ADD, [-5, 1])
 
 
-def test_one_commits_over_all_shards_at_one_timestamp(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_a_transaction_commits_on_all_shards_at_one_timestamp(bank: Cluster, local_cluster: LocalCluster) -> None:
     with bank.transaction() as txn:
         for id in range(1, ACCOUNTS + 1):
             txn.execute(ADD, [1 if id % 2 else -1, id], expect_rows=1)
@@ -99,7 +99,7 @@ def test_one_commits_over_all_shards_at_one_timestamp(bank: Cluster, local_clust
     assert total(bank) == ACCOUNTS * BALANCE
 
 
-def test_any_node_takes_what_is_asked_in_it(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_any_node_accepts_requests_for_an_open_transaction(bank: Cluster, local_cluster: LocalCluster) -> None:
     clients = {node: local_cluster.client(node) for node in local_cluster.numbers}
     for holder in local_cluster.numbers:
         begun = clients[holder].transaction().begin()
@@ -119,7 +119,7 @@ def test_any_node_takes_what_is_asked_in_it(bank: Cluster, local_cluster: LocalC
         client.close()
 
 
-# -- how one ends
+# -- errors and rollbacks
 
 
 def test_an_exception_and_a_rollback_leave_nothing(bank: Cluster) -> None:
@@ -154,7 +154,7 @@ WRONG: dict[str, tuple[str, list[Any], type[StoreError], str]] = {
 
 
 @pytest.mark.parametrize(("sql", "params", "error", "sqlstate"), WRONG.values(), ids=WRONG.keys())
-def test_a_statement_that_fails_fails_the_transaction_until_it_goes_back(
+def test_a_failed_statement_blocks_the_transaction_until_it_rolls_back_to_a_savepoint(
     bank: Cluster, sql: str, params: list[Any], error: type[StoreError], sqlstate: str
 ) -> None:
     before = balance(bank, 4)
@@ -175,7 +175,7 @@ def test_a_statement_that_fails_fails_the_transaction_until_it_goes_back(
     bank.execute(ADD, [-1, 4])
 
 
-def test_a_table_is_not_defined_in_one(bank: Cluster) -> None:
+def test_an_interactive_transaction_cannot_create_a_table(bank: Cluster) -> None:
     with bank.transaction() as txn:
         with pytest.raises(NotSupported) as refused:
             txn.execute("CREATE TABLE late (id INT PRIMARY KEY)")
@@ -211,10 +211,10 @@ def test_savepoints_nest_and_an_unknown_one_is_refused(bank: Cluster) -> None:
     bank.execute(ADD, [-1, 5])
 
 
-# -- two of them
+# -- conflicts
 
 
-def test_a_younger_one_waits_for_an_older_one(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_a_younger_transaction_waits_for_an_older_one(bank: Cluster, local_cluster: LocalCluster) -> None:
     before = balance(bank, 6)
     with local_cluster.client(1) as client, ThreadPoolExecutor(1) as threads:
         older, younger = client.transaction(), client.transaction()
@@ -231,7 +231,7 @@ def test_a_younger_one_waits_for_an_older_one(bank: Cluster, local_cluster: Loca
     bank.execute(ADD, [-11, 6])
 
 
-def test_an_older_one_wounds_a_younger_one_which_may_keep_its_place(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_a_wounded_transaction_can_keep_its_age_for_the_retry(bank: Cluster, local_cluster: LocalCluster) -> None:
     before = balance(bank, 7)
     with local_cluster.client(2) as client:
         older, younger = client.transaction(), client.transaction()
@@ -250,7 +250,7 @@ def test_an_older_one_wounds_a_younger_one_which_may_keep_its_place(bank: Cluste
         third = client.transaction()
         third.begin()
         third.execute(ADD, [100, 7])
-        with client.transaction(age=age) as again:  # younger than none but `older`
+        with client.transaction(age=age) as again:  # it is now older than `third`
             again.execute(ADD, [10, 7], expect_rows=1)
         with pytest.raises(Conflict):
             third.commit()
@@ -262,7 +262,7 @@ def test_an_older_one_wounds_a_younger_one_which_may_keep_its_place(bank: Cluste
 def test_a_request_that_begins_later_takes_no_lock_away_at_any_node(
     bank: Cluster, local_cluster: LocalCluster, node: int
 ) -> None:
-    """Just after a definition every node knows a time of the oracle, and each a little older one."""
+    """After a schema change, every node has a recent but slightly outdated oracle time."""
     before = balance(bank, 9)
     bank.execute(f"CREATE TABLE before_{node} (id BIGINT PRIMARY KEY)")
     with local_cluster.client(node) as other, bank.transaction() as txn:
@@ -276,13 +276,15 @@ def test_a_request_that_begins_later_takes_no_lock_away_at_any_node(
     assert balance(bank, 9) == before
 
 
-def test_who_waits_too_long_is_told_for_whom_where_and_for_how_long(bank: Cluster, local_cluster: LocalCluster) -> None:
-    """Its shard gives up a second before its client does, so that its word arrives on a busy machine, too."""
+def test_a_lock_timeout_names_the_holder_the_key_and_the_waiting_time(
+    bank: Cluster, local_cluster: LocalCluster
+) -> None:
+    """The shard times out a second before the client, so its error arrives even on a busy machine."""
     counted = bank.status(wide=True)["aborts"].get("timed_out", 0)
     with local_cluster.client(3) as client, client.transaction() as older, ThreadPoolExecutor(1) as threads:
         older.execute(ADD, [0, 8], expect_rows=1)
         younger = threads.submit(client.execute, ADD, [0, 8], timeout=8)
-        while not younger.done():  # meanwhile it is not idle
+        while not younger.done():  # keeps the older one from timing out as idle
             older.execute(ADD, [0, 8], expect_rows=1)
             time.sleep(0.5)
         older.execute(ADD, [0, 8], expect_rows=1)  # its lock was held all the while
@@ -291,15 +293,15 @@ def test_who_waits_too_long_is_told_for_whom_where_and_for_how_long(bank: Cluste
         told = late.value.info.conflict
         assert told is not None
         assert (told.transaction, told.table, told.key, told.cause) == (older.id, "held", [8], "timed_out")
-        assert 5_000 < told.waited_ms <= 8_000  # all of its time, not the end of it
+        assert 5_000 < told.waited_ms <= 8_000  # it reports the whole wait, not just the last attempt
         assert told.help in str(late.value)
     assert bank.status(wide=True)["aborts"]["timed_out"] > counted
 
 
-def test_who_writes_beside_what_others_have_looked_at_does_not_wait(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_a_write_outside_a_locked_key_prefix_does_not_wait(bank: Cluster, local_cluster: LocalCluster) -> None:
     bank.execute("CREATE TABLE lines (a BIGINT, b INT, n INT, PRIMARY KEY (a, b))")
     bank.execute("INSERT INTO lines VALUES (1, 1, 5), (2, 1, 5)")
-    others = list(range(2, 40))  # on all shards, so that some lie where the one does
+    others = list(range(2, 40))  # these cover all shards, including that of a = 1
     with local_cluster.client(3) as client, client.transaction() as txn, ThreadPoolExecutor(1) as threads:
         assert txn.query("SELECT count(*) FROM lines WHERE a = 1")[0] == [1]
         rows = ", ".join(f"({a}, 2, 0)" for a in others)
@@ -316,7 +318,7 @@ def test_who_writes_beside_what_others_have_looked_at_does_not_wait(bank: Cluste
 
 
 def move(txn: Transaction, source: int, target: int, amount: int) -> bool:
-    """Reads and writes in requests of their own: without isolation the sum would not be kept."""
+    """Reads and writes in separate requests, so that the sum would change without isolation."""
     ((has,),), ((other,),) = txn.query(READ, [source]), txn.query(READ, [target])
     if has < amount or source == target:
         return False
@@ -346,10 +348,10 @@ def test_no_increment_is_lost(bank: Cluster) -> None:
     bank.execute(ADD, [-24, 8])
 
 
-# -- clients and nodes that go
+# -- idle clients and dead nodes
 
 
-def test_what_an_idle_client_holds_is_free_after_a_while(bank: Cluster) -> None:
+def test_the_locks_of_an_idle_client_are_released(bank: Cluster) -> None:
     before = balance(bank, 9)
     txn = bank.transaction()
     begun = txn.begin()

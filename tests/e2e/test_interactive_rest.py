@@ -1,4 +1,4 @@
-"""Interactive transactions through the web server, where each request stands by itself, and may fit or not."""
+"""Tests interactive transactions over REST, where requests are independent and may arrive in any state."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def post(door: Door, path: str, **fields: Any) -> Answer:
     return door.ask("POST", path, json.dumps(fields).encode())
 
 
-def test_a_transaction_over_rest_from_its_beginning_to_its_fate(door: Door, bank: Cluster) -> None:
+def test_a_transaction_over_rest_runs_from_begin_to_fate(door: Door, bank: Cluster) -> None:
     before = balance(bank, 11)
     begun = post(door, PATH, mode="interactive")
     assert (begun.status, begun.body["state"], begun.body["idle_ms"]) == (201, "active", 30_000)
@@ -66,7 +66,7 @@ def test_a_transaction_over_rest_from_its_beginning_to_its_fate(door: Door, bank
     bank.execute(ADD, [-2, 11])
 
 
-def test_a_rollback_over_rest_may_be_asked_twice_and_a_commit_afterwards_is_refused(door: Door, bank: Cluster) -> None:
+def test_a_rollback_may_be_repeated_and_a_later_commit_is_refused(door: Door, bank: Cluster) -> None:
     before = balance(bank, 12)
     at = post(door, PATH, mode="interactive").headers["location"]
     assert post(door, f"{at}/statements", statements=[{"sql": ADD, "params": [1, 12]}]).status == 200
@@ -77,7 +77,7 @@ def test_a_rollback_over_rest_may_be_asked_twice_and_a_commit_afterwards_is_refu
     assert balance(bank, 12) == before
 
 
-def test_a_failed_statement_over_rest_is_told_with_its_number(door: Door, bank: Cluster) -> None:
+def test_a_failed_statement_is_reported_with_its_index(door: Door, bank: Cluster) -> None:
     at = post(door, PATH, mode="interactive").headers["location"]
     steps = [{"sql": ADD, "params": [1, 1]}, {"sql": ADD, "params": [-1_000, 2]}]
     problem = check_problem(post(door, f"{at}/statements", statements=steps), 409, "constraint", "23514")
@@ -87,7 +87,7 @@ def test_a_failed_statement_over_rest_is_told_with_its_number(door: Door, bank: 
     assert (balance(bank, 1), balance(bank, 2)) == (BALANCE, BALANCE)
 
 
-def test_an_id_of_nothing_here_is_told_so(door: Door) -> None:
+def test_foreign_and_unused_ids_are_refused(door: Door) -> None:
     known = ids.from_text(post(door, PATH, mode="interactive").body["id"])
     foreign = ids.to_text(ids.mint(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
     unused = ids.to_text(ids.mint(ids.time_of(known), 1, 1, 1 << 39, "c1", known[22:], ids.owner_of(known)))

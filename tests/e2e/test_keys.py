@@ -1,7 +1,6 @@
-"""Idempotency keys on real processes: races, gateways killed at every step, everything killed, other requests, fences.
+"""Tests idempotency keys on real processes, with races, killed gateways and clusters, reused keys, and fences.
 
-A request here raises one shard's counter and writes the ledger on another, so that a second commit would be seen twice
-(case P28).
+Most requests increment counters on two shards, so a second commit would show on both (case P28).
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ def tables(local_cluster: LocalCluster) -> None:
 
 @contextmanager
 def clients(cluster: LocalCluster) -> Iterator[list[Cluster]]:
-    """One for each node alone."""
+    """Yields a separate client for each node."""
     made = [cluster.client(node) for node in cluster.numbers]
     try:
         yield made
@@ -54,7 +53,7 @@ def clients(cluster: LocalCluster) -> Iterator[list[Cluster]]:
 
 
 def counting(cluster: LocalCluster, key: str, timeout_ms: int = 10_000) -> Request:
-    """Raises the counters of two shards."""
+    """Returns a request that increments the counters of two shards."""
     rows = sorted(bank.counter_ids(cluster.shards).values())[:2]
     return Request([Statement(bank.COUNT_UP, [row], 1) for row in rows], timeout_ms, key=key)
 
@@ -68,7 +67,7 @@ def new_key() -> str:
 
 
 def must_have_happened_once(client: Cluster, before: list[int], replies: list[Reply]) -> None:
-    """All that were told of it were told the same, which is what the rows say."""
+    """Asserts that all replies agree with each other and with the rows."""
     assert counted(client) == [value + 1 for value in before]
     assert len({(reply.id, reply.commit_ts) for reply in replies}) == 1
     for reply in replies:
@@ -76,7 +75,7 @@ def must_have_happened_once(client: Cluster, before: list[int], replies: list[Re
 
 
 def until_answered(client: Cluster, request: Request) -> Reply:
-    """Sent again under its key until somebody says what holds for good."""
+    """Retries the request with its key until the result is final."""
     deadline = time.monotonic() + WAIT_S
     while True:
         try:
@@ -90,7 +89,7 @@ def until_answered(client: Cluster, request: Request) -> Reply:
 # -- one request, sent more than once
 
 
-def test_a_repeat_is_told_what_the_first_one_was(local_cluster: LocalCluster, client: Cluster) -> None:
+def test_a_repeat_gets_the_first_reply(local_cluster: LocalCluster, client: Cluster) -> None:
     before, request = counted(client), counting(local_cluster, new_key())
     first, second = client.submit(request), client.submit(request)
     assert (first.repeated, second.repeated, second.shards) == (False, True, first.shards)
@@ -107,7 +106,7 @@ def test_a_race_on_three_nodes_is_won_by_one(local_cluster: LocalCluster, client
             must_have_happened_once(client, before, replies)
 
 
-def test_a_repeated_insert_is_no_violation_of_its_own_key(client: Cluster) -> None:
+def test_a_repeated_insert_does_not_violate_its_own_primary_key(client: Cluster) -> None:
     key = new_key()
     client.execute(INSERT, [1, "first"], idempotency_key=key)
     reply = client.execute_many([(INSERT, [1, "first"])], idempotency_key=key)
@@ -127,7 +126,7 @@ def test_a_refusal_does_not_use_up_the_key(client: Cluster) -> None:
     assert not client.execute_many(request, idempotency_key=key).repeated
 
 
-def test_a_request_that_only_reads_gives_its_repeat_the_rows_of_then(client: Cluster) -> None:
+def test_a_repeated_read_gets_the_original_rows(client: Cluster) -> None:
     key, query = new_key(), [("SELECT words FROM notes WHERE id = 8", [])]
     client.execute(INSERT, [8, "old"])
     first = client.execute_many(query, idempotency_key=key)
@@ -137,7 +136,7 @@ def test_a_request_that_only_reads_gives_its_repeat_the_rows_of_then(client: Clu
     assert client.fate(key).state == COMMITTED
 
 
-def test_a_result_that_is_too_large_to_be_kept_is_said_to_be_lost(client: Cluster) -> None:
+def test_a_result_too_large_to_keep_is_reported_as_lost(client: Cluster) -> None:
     key, words = new_key(), "w" * 40_000
     request = [("INSERT INTO notes (id, words) VALUES (9, $1) RETURNING words", [words])]
     assert client.execute_many(request, idempotency_key=key).results[0].rows == [[words]]
@@ -199,11 +198,11 @@ def test_a_fence_that_races_with_its_request_agrees_with_it(local_cluster: Local
             assert counted(client) == [value + (state == COMMITTED) for value in before]
 
 
-# -- death
+# -- crashes
 
 
 def kill(cluster: LocalCluster, *nodes: int) -> None:
-    """kill -9; returns when they are gone. They are started again."""
+    """Kills the nodes and waits until they are dead. The cluster restarts them."""
     for node in nodes:
         cluster.kill(node)
     deadline = time.monotonic() + WAIT_S
@@ -213,7 +212,7 @@ def kill(cluster: LocalCluster, *nodes: int) -> None:
 
 
 class Talk:
-    """One call over one connection to one node, step by step."""
+    """Makes one call to one node, and lets the test read its messages one by one."""
 
     def __init__(self, cluster: LocalCluster, node: int, request: Request) -> None:
         host, _, port = cluster.addresses[node].rpartition(":")
@@ -232,7 +231,7 @@ class Talk:
     [*(("sent", ms) for ms in (0, 1, 3)), *(("named", ms) for ms in (0, 1, 2, 3, 5, 8, 13)), ("answered", 0)],
 )
 def test_a_request_whose_gateway_is_killed_is_sent_again(local_cluster: LocalCluster, step: str, delay_ms: int) -> None:
-    """Before and after it is named, while it votes, decides and tells, and after it has answered."""
+    """The kill comes before or after the id is sent, during the votes or the decision, or after the reply."""
     victim = 1 + delay_ms % 3
     survivors = [node for node in local_cluster.numbers if node != victim]
     with local_cluster.client(*survivors) as client:
@@ -253,8 +252,8 @@ def test_a_request_whose_gateway_is_killed_is_sent_again(local_cluster: LocalClu
         assert told[-1].repeated or len(told) == 1
 
 
-def test_a_gateway_killed_before_a_fence_leaves_a_key_that_never_commits(local_cluster: LocalCluster) -> None:
-    """Whatever of the request is still on its way when its key is fenced."""
+def test_a_fence_is_final_even_if_the_gateway_was_killed_before_it(local_cluster: LocalCluster) -> None:
+    """Messages of the request may still be in transit when its key is fenced."""
     local_cluster.wait_ready(WAIT_S, caught_up=True)
     with local_cluster.client(2, 3) as client:
         before, key = counted(client), new_key()
@@ -273,7 +272,7 @@ def test_a_gateway_killed_before_a_fence_leaves_a_key_that_never_commits(local_c
         assert counted(client) == [value + (state == COMMITTED) for value in before]
 
 
-def test_a_repeat_is_told_of_the_first_after_all_nodes_were_killed(local_cluster: LocalCluster) -> None:
+def test_a_repeat_gets_the_first_reply_after_all_nodes_were_killed(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         local_cluster.wait_ready(WAIT_S, caught_up=True)
         before, requests = counted(client), [counting(local_cluster, new_key()) for _ in range(5)]

@@ -1,4 +1,4 @@
-"""Three rounds of `make kill`: nothing is lost, doubled or half done. Times are printed; `make kill` judges them."""
+"""Runs three rounds of `make kill`. Times are only printed; `make kill` compares them with its bars."""
 
 from __future__ import annotations
 

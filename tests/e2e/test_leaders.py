@@ -1,4 +1,4 @@
-"""Who leads: an operator's choice, and the preferred leaders after a restart."""
+"""Tests manual leadership transfers, and the return of preferred leaders after a restart."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def preferred(cluster: LocalCluster) -> dict[str, int]:
 
 
 def wait_until(holds: Callable[[], bool], words: Callable[[], str]) -> float:
-    """How long it took, in seconds."""
+    """Returns the seconds that it waited."""
     began = time.monotonic()
     while not holds():
         assert time.monotonic() - began < WAIT_S, words()
@@ -45,13 +45,13 @@ def wait_until(holds: Callable[[], bool], words: Callable[[], str]) -> float:
 
 
 def count_up(client: Cluster, shards: int) -> None:
-    """A write on every shard."""
+    """Writes to every shard."""
     rows = sorted(bank.counter_ids(shards).values())
     assert client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1).state == "committed"
 
 
 @pytest.mark.parametrize("group", ["s1", "c2", "s0", "c1"])
-def test_a_group_goes_to_the_node_that_is_asked_for_and_back(
+def test_leadership_moves_to_the_requested_node_and_back(
     local_cluster: LocalCluster, client: Cluster, group: str
 ) -> None:
     before = local_cluster.leader_of(group)
@@ -60,14 +60,14 @@ def test_a_group_goes_to_the_node_that_is_asked_for_and_back(
     assert (taken.group, taken.leader) == (group, other)
     assert local_cluster.leader_of(group) == other
     count_up(client, local_cluster.shards)
-    assert client.transfer_leader(group, other) == taken  # asked again: nothing changes
+    assert client.transfer_leader(group, other) == taken  # a repeat changes nothing
     back = client.transfer_leader(group, before, timeout=WAIT_S)
     assert back.leader == before
     assert back.epoch > taken.epoch
     count_up(client, local_cluster.shards)
 
 
-def test_a_group_or_a_node_that_is_none_is_told(client: Cluster) -> None:
+def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
     with pytest.raises(NotFound, match="no group s99"):
         client.transfer_leader("s99", 1)
     with pytest.raises(NotFound, match="n7 has no replica of s1: it is on n2, n3, n1"):
@@ -79,7 +79,7 @@ def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, c
     down = leader % 3 + 1
     local_cluster.pause(down)
     try:
-        time.sleep(2)  # until its peers have heard nothing of it for longer than an election time-out
+        time.sleep(2)  # longer than an election timeout
         with pytest.raises(Unavailable, match="leader has not changed"):
             client.transfer_leader(group, down, timeout=1.0)
         count_up(client, local_cluster.shards)
@@ -102,7 +102,7 @@ def test_leaders_are_spread_again_after_a_node_was_killed(local_cluster: LocalCl
     )
     count_up(client, local_cluster.shards)
     wait_until(lambda: local_cluster.processes[1].pid != old, lambda: "n1 was not started again")
-    expected = wanted | {chosen: 3}  # n2 was never away: what was taken from it stays away
+    expected = wanted | {chosen: 3}  # n2 was never down, so the manual transfer stays in effect
     seconds = wait_until(lambda: leaders(local_cluster) == expected, lambda: f"{leaders(local_cluster)}")
     print(f"spread again {seconds:.1f} s after n1 was started")
     count_up(client, local_cluster.shards)

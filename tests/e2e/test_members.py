@@ -1,5 +1,4 @@
-"""Nodes join, leave and are replaced, on real processes: nothing that was acknowledged is lost, and who was removed
-takes no part any more."""
+"""Adds, removes and replaces real nodes. No acknowledged write may be lost, and removed nodes must stay out."""
 
 from __future__ import annotations
 
@@ -23,12 +22,12 @@ from txstore.operations import members
 
 WAIT_S = 60.0
 MOVERS = 4
-STORED_S = 2.0  # by then the stores have what was applied, so nodes know of it from their start
+STORED_S = 2.0  # by then the stores hold all applied entries, so a restarted node knows them at once
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Three nodes with the bank."""
+    """Runs three nodes with the bank."""
     started = LocalCluster(tmp_path / "home")
     try:
         started.start_all()
@@ -43,7 +42,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 class Movers:
-    """Clients that move money until `stop`, and keep the numbers of what was acknowledged and of what was refused."""
+    """Moves money until `stop`, and records the numbers of acknowledged and of unknown transfers."""
 
     def __init__(self, client: Cluster, shards: int) -> None:
         self._client, self._shards = client, shards
@@ -86,7 +85,7 @@ def wait_until(holds: Callable[[], bool], words: Callable[[], object]) -> None:
 
 
 def let_in(cluster: LocalCluster, client: Cluster, node: int) -> None:
-    """A new node, from its start to its service."""
+    """Starts and adds a new node, and waits until it serves."""
     cluster.join(node)
     wait_until(lambda: node in [each[0] for each in client.status()["waiting"]], client.status)
     client.add_node(node)
@@ -105,7 +104,7 @@ def voters(client: Cluster) -> dict[str, set[int]]:
 
 
 def judge(client: Cluster, movers: Movers) -> None:
-    """Every acknowledged transfer is there, once; none that was refused is; no money came or went."""
+    """Asserts that each acknowledged transfer happened once, no refused one happened, and the total is unchanged."""
     reply = client.submit(bank.read_request((bank.READ_ACCOUNTS, []), ("SELECT id FROM ledger", [])))
     accounts, entries = ([row[-1] for row in result.rows] for result in reply.results)
     assert movers.happened <= set(entries) <= movers.happened | movers.unknown
@@ -124,7 +123,7 @@ def test_a_node_that_is_dead_for_good_is_replaced_under_load_and_nothing_is_lost
             movers.wait_for_more(50)
             let_in(cluster, client, 4)
             assert client.replace_node(2, 4).leaving == {2: 4}
-            assert client.replace_node(2, 4).gone in ([], [2])  # ordered again: no error
+            assert client.replace_node(2, 4).gone in ([], [2])  # a repeat is not an error
             client.add_node(4)
             wait_gone(client, 2)
             movers.wait_for_more(50)
@@ -134,7 +133,7 @@ def test_a_node_that_is_dead_for_good_is_replaced_under_load_and_nothing_is_lost
         judge(client, movers)
         assert set(map(frozenset, voters(client).values())) == {frozenset({1, 3, 4})}
         assert all(not group["learners"] for group in client.status()["groups"])
-        time.sleep(GONE_S + 1)  # until the others do not listen to it any more
+        time.sleep(GONE_S + 1)  # until the others refuse its connections
         for old in ("its data", "the mark that it was removed"):
             cluster.start(2)
             assert cluster.wait_ended(2) == MUST_NOT_RUN, old
@@ -146,7 +145,7 @@ def test_a_node_that_is_dead_for_good_is_replaced_under_load_and_nothing_is_lost
         judge(client, movers)
 
 
-def test_a_node_that_runs_is_removed_when_there_is_another_one_for_its_replicas(cluster: LocalCluster) -> None:
+def test_a_running_node_is_removed_if_another_can_take_its_replicas(cluster: LocalCluster) -> None:
     with cluster.operator(1, 2) as client:
         let_in(cluster, client, 4)
         movers = Movers(client, cluster.shards)
@@ -154,7 +153,7 @@ def test_a_node_that_runs_is_removed_when_there_is_another_one_for_its_replicas(
             movers.wait_for_more(20)
             cluster.part(3)
             assert client.remove_node(3).leaving == {3: 0}
-            client.remove_node(3)  # ordered again: no error
+            client.remove_node(3)  # a repeat is not an error
             wait_gone(client, 3)
             assert cluster.wait_ended(3) == MUST_NOT_RUN
             movers.wait_for_more(20)
@@ -163,11 +162,11 @@ def test_a_node_that_runs_is_removed_when_there_is_another_one_for_its_replicas(
         cluster.wait_ready(caught_up=True)
         judge(client, movers)
         assert set(map(frozenset, voters(client).values())) == {frozenset({1, 2, 4})}
-    with cluster.operator(4) as alone:  # it takes requests as any other
+    with cluster.operator(4) as alone:  # the new node accepts requests like any other
         judge(alone, movers)
 
 
-def test_what_cannot_be_is_refused_in_words_and_fewer_replicas_are_had_until_there_is_a_node(
+def test_impossible_changes_are_refused_and_missing_replicas_return_with_a_new_node(
     cluster: LocalCluster,
 ) -> None:
     with cluster.operator(1, 2) as client:
@@ -192,11 +191,11 @@ def test_what_cannot_be_is_refused_in_words_and_fewer_replicas_are_had_until_the
         client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1)
         let_in(cluster, client, 4)
         wait_until(lambda: all(held == {1, 2, 4} for held in voters(client).values()), lambda: voters(client))
-        cluster.kill(1)  # the loss of one is borne again
+        cluster.kill(1)  # the cluster tolerates one failure again
         client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1, idempotency_key=uuid4())
 
 
-def test_a_removed_node_whose_data_was_deleted_is_told_that_it_was_removed_by_nodes_that_began_a_moment_ago(
+def test_a_removed_node_without_data_learns_of_its_removal_from_freshly_restarted_nodes(
     cluster: LocalCluster,
 ) -> None:
     with cluster.operator(1, 2) as client:

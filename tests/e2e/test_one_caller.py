@@ -1,4 +1,4 @@
-"""One caller cannot stop the others: what once did is tried while other users work, who are answered all the time."""
+"""Repeats attacks that once stopped the store, and checks that other users keep getting answers."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from tests.e2e.harm.play import play
 from tests.e2e.harm.table import together_lines
 from tests.e2e.rest import PATH, Answer, Door
 
-BACK_S = 60.0  # generous: the times are printed, and judged by `make harm`
+BACK_S = 60.0  # this is generous, because only `make harm` enforces time limits
 NODE_LIVE = 4_096  # transactions that one node holds open
-PLAN_MB_MOST = 0.25  # for each of many long texts
+PLAN_MB_MOST = 0.25  # memory per long text
 ABANDONED_S = 2.0
 SHORT_S = 20.0
 
 
 @pytest.fixture(scope="module")
 def ground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
-    """Its interactive transactions are not ended for being idle while a test opens many."""
+    """The idle timeout is long, so that transactions stay open while a test opens many."""
     with prepared(tmp_path_factory.mktemp("harm") / "home", interactive_idle_ms=120_000) as made:
         yield made
     assert made.cluster.unexpected == []
@@ -85,7 +85,7 @@ def test_many_long_texts_leave_little_in_the_memory_of_nodes(ground: Field) -> N
         found.append(memory())
     grown = [after - before for before, after in itertools.pairwise(found)]
     print(f"MB for each {count} texts: {grown}")
-    # A helper process that starts meanwhile takes memory. What is kept of texts would take it each time.
+    # A starting helper also takes memory, but only cached texts would take it in every batch.
     assert min(grown) < count * PLAN_MB_MOST
 
 
@@ -105,7 +105,7 @@ def test_reads_whose_callers_have_left_keep_no_others_waiting(ground: Field) -> 
 
 @pytest.mark.timeout(300)
 def test_all_attacks_at_once_cost_nobody_an_answer_or_a_leader(ground: Field) -> None:
-    """The short version of `make harm`."""
+    """This is the short version of `make harm`."""
     attacks = list(all_attacks().values())
     with Others(ground.web.address, *ground.tokens["others"]) as others:
         seen = play(ground, others, "all at once", attacks, SHORT_S)
@@ -116,7 +116,7 @@ def test_all_attacks_at_once_cost_nobody_an_answer_or_a_leader(ground: Field) ->
 
 
 def test_one_user_cannot_take_all_open_transactions(ground: Field) -> None:
-    """The greedy one is refused and told when to come back; another user begins one at once."""
+    """The greedy user gets Retry-After, and another user can begin a transaction at once."""
 
     def begin(at: Door) -> Answer:
         return at.ask("POST", PATH, b'{"mode": "interactive"}')

@@ -1,6 +1,7 @@
-"""Transactions, idempotency keys and ages belong to a user: others are refused, and what they try does nothing.
+"""Checks that transactions, idempotency keys and ages belong to one user, and that others cannot affect them.
 
-Two writers, an operator and programs, over REST and the nodes' own protocol."""
+Two writers, an operator and programs take part, over REST and through the Python client.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +56,7 @@ def alice(doors: list[Door]) -> Door:
 
 @pytest.fixture
 def alice_elsewhere(doors: list[Door]) -> Door:
-    """The same user with another token."""
+    """Acts as the same user with another token."""
     return doors[1]
 
 
@@ -66,12 +67,12 @@ def mallory(doors: list[Door]) -> Door:
 
 @pytest.fixture
 def olga(doors: list[Door]) -> Door:
-    """The operator, who may not write."""
+    """Acts as an operator, who may not write."""
     return doors[3]
 
 
 def begun(door: Door, account: int, **fields: str) -> str:
-    """The path of an open transaction that has added 5 to an account."""
+    """Begins a transaction that adds 5 to an account, and returns its path."""
     at = post(door, PATH, mode="interactive", **fields).headers["location"]
     ran = post(door, f"{at}/statements", statements=[{"sql": ADD, "params": [5, account]}])
     assert ran.status == 200, ran
@@ -104,14 +105,14 @@ def test_another_user_can_do_nothing_with_an_open_transaction(
     assert balance(bank, 3) == before + 5
 
 
-def test_the_end_of_a_transaction_is_told_to_everybody_and_fenced_by_its_owner(alice: Door, mallory: Door) -> None:
+def test_anybody_can_read_a_fate_but_only_the_owner_can_fence(alice: Door, mallory: Door) -> None:
     id = alice.transact((ADD, [0, 3])).body["id"]
     assert mallory.fate(id).body["state"] == "committed"
     check_problem(mallory.fence(id), 403, "forbidden", "42501")
     assert alice.fence(id).body["state"] == "committed"
 
 
-def test_an_operator_ends_anybodys_transaction_and_that_is_written_down(
+def test_an_operator_can_end_any_transaction_and_that_is_logged(
     web: WebServer, alice: Door, olga: Door, bank: Cluster
 ) -> None:
     before = balance(bank, 4)
@@ -129,7 +130,7 @@ def test_an_operator_ends_anybodys_transaction_and_that_is_written_down(
     assert "('olga', 'roll-back t" in told
 
 
-def test_a_program_uses_its_own_and_with_the_credential_of_operators_everybodys(
+def test_a_program_needs_the_operator_credential_to_use_a_users_transaction(
     local_cluster: LocalCluster, alice: Door, bank: Cluster
 ) -> None:
     before = balance(bank, 5)
@@ -141,7 +142,7 @@ def test_a_program_uses_its_own_and_with_the_credential_of_operators_everybodys(
     assert balance(bank, 5) == before + 5
 
 
-def test_a_user_cannot_use_what_a_program_has_begun(alice: Door, bank: Cluster) -> None:
+def test_a_user_cannot_use_a_programs_transaction(alice: Door, bank: Cluster) -> None:
     with bank.transaction() as txn:
         txn.execute(ADD, [0, 5])
         check_problem(post(alice, f"{PATH}/{txn.id}/commit"), 403, "forbidden")
@@ -155,7 +156,7 @@ def keyed(door: Door, key: str, amount: int) -> Answer:
     return door.ask("POST", PATH, json.dumps({"statements": steps}).encode(), Idempotency_Key=key)
 
 
-def test_under_the_same_key_each_user_has_a_request_of_its_own(
+def test_the_same_key_means_a_separate_request_for_each_user(
     alice: Door, alice_elsewhere: Door, mallory: Door, bank: Cluster
 ) -> None:
     before, key = balance(bank, 6), str(uuid4())
@@ -181,7 +182,7 @@ def test_a_fence_of_a_key_stops_nobody_else(alice: Door, mallory: Door) -> None:
 # -- ages
 
 
-def test_an_age_is_taken_from_whom_it_was_told_and_from_nobody_else(alice: Door, mallory: Door) -> None:
+def test_an_age_is_accepted_only_from_the_user_who_received_it(alice: Door, mallory: Door) -> None:
     older = post(alice, PATH, mode="interactive").headers["location"]
     younger = begun(alice, 7)
     assert post(alice, f"{older}/statements", statements=[{"sql": ADD, "params": [0, 7]}]).status == 200

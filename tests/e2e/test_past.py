@@ -1,4 +1,4 @@
-"""Reads of the past: one snapshot of all shards, the same whenever and wherever it is asked for."""
+"""Checks that a read of the past returns the same snapshot of all shards, at any time and at any node."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.e2e.cluster import LocalCluster
 
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM past ORDER BY id"
-LIVES_S = 2.0  # a table that is dropped: a slow machine may need a second from one question to the next
+LIVES_S = 2.0  # a table exists this long before it is dropped, because a slow machine may need a second per request
 
 
 @pytest.fixture(scope="module")
 def times(local_cluster: LocalCluster) -> dict[int, int]:
-    """Value -> the timestamp at which all rows got it."""
+    """Returns the timestamp at which all rows got each value."""
     with local_cluster.client() as client:
         client.execute("CREATE TABLE past (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
         rows = ", ".join(f"({id}, 0)" for id in ROWS)
@@ -34,7 +34,7 @@ def all_have(client: Cluster, value: int, as_of: str | int | datetime | timedelt
     return list(client.query(ALL, as_of=as_of)) == [[id, value] for id in ROWS]
 
 
-def test_every_node_gives_the_rows_of_then(local_cluster: LocalCluster, times: dict[int, int]) -> None:
+def test_every_node_returns_the_rows_as_of_a_timestamp(local_cluster: LocalCluster, times: dict[int, int]) -> None:
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
             for value, ts in times.items():
@@ -47,17 +47,17 @@ def test_every_node_gives_the_rows_of_then(local_cluster: LocalCluster, times: d
             assert list(before) == []
 
 
-def test_a_time_of_day_and_how_long_ago(local_cluster: LocalCluster, times: dict[int, int]) -> None:
+def test_as_of_accepts_a_time_or_an_age(local_cluster: LocalCluster, times: dict[int, int]) -> None:
     with local_cluster.client() as client:
         ends_at = time.monotonic() + 30
         while ids.time_at(client.execute_many([(ALL, ())]).ts) - ids.time_at(times[5]) <= timedelta(milliseconds=1):
-            assert time.monotonic() < ends_at, "the oracle's time stands still"  # it goes on with the heartbeats
+            assert time.monotonic() < ends_at, "the oracle's time stands still"  # it advances with the heartbeats
         now = datetime.now(UTC)
         for as_of in ("-1ms", timedelta(milliseconds=1), now, now.isoformat()):
             assert all_have(client, 5, as_of)
 
 
-def test_what_is_no_past_is_refused(local_cluster: LocalCluster, times: dict[int, int]) -> None:
+def test_a_future_or_malformed_as_of_is_refused(local_cluster: LocalCluster, times: dict[int, int]) -> None:
     with local_cluster.client() as client:
         for as_of in (datetime.now(UTC) + timedelta(hours=1), 2**63 - 1):
             with pytest.raises(BadRequest, match="only the past"):
@@ -75,14 +75,14 @@ def test_the_past_is_not_written_to(local_cluster: LocalCluster, times: dict[int
         assert all_have(client, 5)
 
 
-def test_what_is_not_kept_is_too_old(local_cluster: LocalCluster) -> None:
+def test_the_past_is_readable_only_within_retention_and_before_a_drop(local_cluster: LocalCluster) -> None:
     with local_cluster.client(2) as client:
         client.execute("CREATE TABLE older (id BIGINT PRIMARY KEY)")
         put_at = client.execute_many([("INSERT INTO older (id) VALUES (1), (2)", ())]).commit_ts
         with pytest.raises(SnapshotTooOld):
             client.query("SELECT * FROM older", as_of="-11m")
         client.execute("ALTER TABLE older ADD COLUMN more BIGINT DEFAULT 7")
-        for as_of in (put_at, ""):  # rows of before have the default in the past, too, whoever planned it when
+        for as_of in (put_at, ""):  # old rows have the default in the past too, whenever the query was planned
             assert client.query("SELECT more FROM older ORDER BY id", as_of=as_of)[:] == [[7], [7]]
         gone_at = client.execute_many([("DROP TABLE older", ())]).commit_ts
         with pytest.raises(BadRequest, match="does not exist"):
@@ -93,8 +93,8 @@ def test_what_is_not_kept_is_too_old(local_cluster: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("change", ["", "ALTER TABLE gone ADD COLUMN more BIGINT DEFAULT 7"])
-def test_a_dropped_table_is_there_as_of_before(local_cluster: LocalCluster, change: str) -> None:
-    """At every node, asked by a timestamp and by how long ago, whatever has its name now."""
+def test_a_dropped_table_can_be_read_as_of_an_earlier_time(local_cluster: LocalCluster, change: str) -> None:
+    """This works at every node, by timestamp and by age, even if a new table has the same name."""
     with local_cluster.client() as client:
         client.execute("CREATE TABLE gone (id BIGINT PRIMARY KEY, value BIGINT)")
         put_at = client.execute_many([("INSERT INTO gone (id, value) VALUES (1, 10), (2, 20)", ())]).commit_ts

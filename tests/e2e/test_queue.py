@@ -1,5 +1,7 @@
-"""A queue in a table, as users build one: workers take jobs with FOR UPDATE SKIP LOCKED while nodes are killed. No job
-is done twice, none is left, and workers do not wait for each other."""
+"""Uses a table as a job queue, with FOR UPDATE SKIP LOCKED, while nodes are killed.
+
+Each job must be done exactly once, and workers must not wait for each other.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +20,12 @@ from tests.e2e.cluster import LocalCluster
 QUEUES, JOBS, WORKERS = 4, 80, 4
 PATIENCE_S = 30.0
 TAKE = "SELECT queue, id FROM jobs WHERE worker IS NULL ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
-LOST = (Conflict, TransactionAborted, Unavailable, OutcomeUnknown)  # what killed nodes do to a transaction
+LOST = (Conflict, TransactionAborted, Unavailable, OutcomeUnknown)  # a killed node can cause these errors
 
 
 @pytest.fixture(scope="module")
 def jobs(local_cluster: LocalCluster) -> Iterator[Cluster]:
-    """Queues lie on shards of their own; `done` has a row for each time that a job was done."""
+    """Each queue is on a single shard. `done` gets a row each time a job is done."""
     with local_cluster.client() as client:
         client.execute("CREATE TABLE jobs (queue INT, id INT, worker INT, PRIMARY KEY (queue, id)) SHARD BY (queue)")
         client.execute("CREATE TABLE done (worker INT, number INT, job INT NOT NULL, PRIMARY KEY (worker, number))")
@@ -33,7 +35,7 @@ def jobs(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 
 def take(txn: Transaction, worker: int, number: int) -> bool:
-    """Do one job; False if none is free. What was taken is there to be done, whoever else looks for one."""
+    """Does one job, or returns False if none is free. No other worker may take a job that this one has locked."""
     found = txn.query(TAKE)
     for queue, job in found:
         mine = "UPDATE jobs SET worker = $1 WHERE queue = $2 AND id = $3 AND worker IS NULL"
@@ -71,7 +73,7 @@ def test_workers_take_different_jobs_without_waiting(jobs: Cluster) -> None:
         other.rollback()
 
 
-def test_a_request_of_its_own_may_say_so_too(jobs: Cluster) -> None:
+def test_one_shot_requests_support_nowait_and_skip_locked(jobs: Cluster) -> None:
     with jobs.transaction() as txn:
         txn.execute("SELECT id FROM jobs WHERE queue = 2 AND id = 2 FOR UPDATE")
         with pytest.raises(LockNotAvailable):

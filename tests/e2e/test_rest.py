@@ -1,4 +1,4 @@
-"""The REST verbs on a real cluster: money moves, wrong input changes nothing, and a lost majority is told as such."""
+"""Tests REST on a real cluster: money moves, wrong input changes nothing, and a lost majority is reported."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TOTAL = ACCOUNTS * BALANCE
 
 @pytest.fixture(scope="module")
 def bank(web: WebServer) -> Door:
-    """The door to a bank of 12 accounts over all shards, made by one request of DDL and one of rows."""
+    """Creates 12 accounts across the shards, and returns a REST client."""
     door = Door(web.address, web.token)
     create = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0), note TEXT)"
     made = door.transact((create, []))
@@ -69,7 +69,7 @@ def test_a_fate_is_the_same_from_every_node_and_over_http(bank: Door, local_clus
             assert (fate.state, str(fate.commit_ts)) == ("committed", told["commit_ts"])
 
 
-def test_a_fence_changes_nothing_of_what_is_committed(bank: Door) -> None:
+def test_a_fence_does_not_affect_a_committed_transaction(bank: Door) -> None:
     told = bank.transact(*transfer(5, 6)).body
     fenced = bank.fence(told["id"])
     assert (fenced.status, fenced.body["state"], fenced.body["outcome"]) == (200, "committed", "happened")
@@ -105,7 +105,7 @@ def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: Door)
 
 
 @pytest.mark.parametrize("home", ["c1", "c2", "s0", "s3"])
-def test_what_never_began_is_undecided_until_a_fence_aborts_it_for_good(bank: Door, home: str) -> None:
+def test_an_unused_id_is_undecided_until_a_fence_aborts_it(bank: Door, home: str) -> None:
     known = ids.from_text(bank.transact(*transfer(5, 6)).body["id"])
     unused = ids.to_text(ids.mint(ids.time_of(known), 1, 1, 1 << 39, home, known[22:]))
     assert bank.fate(unused).body["state"] == "undecided"
@@ -123,12 +123,12 @@ def test_a_select_reads_all_shards_at_one_timestamp(bank: Door) -> None:
     assert ordered == [[ACCOUNTS, f"note {ACCOUNTS}"], [ACCOUNTS - 1, f"note {ACCOUNTS - 1}"]]
 
 
-def test_a_select_of_no_table_is_answered(bank: Door) -> None:
+def test_a_select_without_a_table_is_answered(bank: Door) -> None:
     assert bank.rows("SELECT 1 + 1") == [[2]]
     assert bank.rows("SELECT $1 + 1", 41) == [[42]]
 
 
-def test_transfers_side_by_side_keep_the_sum_for_every_reader(bank: Door) -> None:
+def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: Door) -> None:
     is_over = threading.Event()
     sums: list[list[Any]] = []
 
@@ -150,7 +150,7 @@ def test_transfers_side_by_side_keep_the_sum_for_every_reader(bank: Door) -> Non
     assert set(map(tuple, sums)) == {(ACCOUNTS, str(TOTAL))}
 
 
-# -- what changes nothing
+# -- requests that must change nothing
 
 
 def test_a_row_count_that_is_not_met_undoes_the_other_statements(bank: Door) -> None:
@@ -166,7 +166,7 @@ MARK = ("UPDATE accounts SET note = 'changed' WHERE id = 1", [], 1)
 
 
 INSERT = "INSERT INTO accounts (id, balance, note) VALUES ($1, $2, $3)"
-# words -> (the statement, its parameters, HTTP status, code, SQLSTATE)
+# Each case is (statement, parameters, HTTP status, code, SQLSTATE).
 WRONG: dict[str, tuple[str, list[Any], int, str, str]] = {
     "no SQL": ("UPDAET accounts", [], 400, "bad_request", "42601"),
     "two statements in one": ("SELECT 1; SELECT 2", [], 400, "not_supported", "0A000"),
@@ -208,7 +208,7 @@ def test_a_wrong_statement_undoes_the_right_one_before_it(
     assert check_problem(bank.transact(("SELECT * FROM late", [])), 400, "bad_request", "42P01")
 
 
-def test_what_is_created_twice_is_refused_and_the_first_stays(bank: Door) -> None:
+def test_creating_a_table_twice_is_refused_and_keeps_the_first(bank: Door) -> None:
     again = bank.transact(("CREATE TABLE accounts (id INT PRIMARY KEY)", []))
     check_problem(again, 400, "bad_request", "42P07")
     assert bank.rows("SELECT count(*) FROM accounts") == [[ACCOUNTS]]
@@ -249,7 +249,7 @@ BODIES: dict[str, tuple[bytes, int, str]] = {
 
 
 @pytest.mark.parametrize(("body", "status", "code"), BODIES.values(), ids=BODIES.keys())
-def test_a_body_of_another_form_changes_nothing(bank: Door, body: bytes, status: int, code: str) -> None:
+def test_a_malformed_body_changes_nothing(bank: Door, body: bytes, status: int, code: str) -> None:
     before = balances(bank)
     check_problem(bank.ask("POST", PATH, body), status, code)
     assert balances(bank) == before
@@ -267,7 +267,7 @@ def test_headers_and_paths_that_are_not_known_are_refused(bank: Door) -> None:
 
 
 @pytest.mark.parametrize("header", ["", "Bearer wrong", "Bearer", "Basic eDp5", "Bearer é"])
-def test_without_the_token_nothing_is_done_or_told(bank: Door, header: str) -> None:
+def test_every_request_needs_a_valid_token(bank: Door, header: str) -> None:
     before = balances(bank)
     body = b'{"statements": [{"sql": "DELETE FROM accounts"}]}'
     for method, path in (
@@ -282,7 +282,7 @@ def test_without_the_token_nothing_is_done_or_told(bank: Door, header: str) -> N
     assert balances(bank) == before
 
 
-def test_an_id_of_no_transaction_here_is_not_found(bank: Door) -> None:
+def test_a_malformed_or_foreign_id_is_not_found(bank: Door) -> None:
     foreign = ids.to_text(ids.mint(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
     for text in ("t1", "nonsense", "t" + "a" * 500, foreign):
         check_problem(bank.fate(text), 404, "not_found")
@@ -292,7 +292,7 @@ def test_an_id_of_no_transaction_here_is_not_found(bank: Door) -> None:
 # -- health
 
 
-def test_readiness_needs_no_token_and_names_the_checks_alone(web: WebServer, bank: Door) -> None:
+def test_readiness_needs_no_token_and_names_only_the_checks(web: WebServer, bank: Door) -> None:
     stranger = Door(web.address, "")
     assert stranger.ask("GET", "/healthz")[::2] == (200, "ok\n")
     ready = stranger.ask("GET", "/readyz")
@@ -309,17 +309,17 @@ def test_the_cluster_is_shown(bank: Door) -> None:
     assert all(len(group["replicas"]) == 3 for group in cluster["groups"])
 
 
-# -- a majority is lost; last, for it leaves the leaderships elsewhere
+# -- a lost majority
 
 
 def move(door: Door, number: int) -> Answer:
-    """A transfer that also leaves its number."""
+    """Runs a transfer that also inserts its number."""
     mark = ("INSERT INTO moves (id) VALUES ($1)", [number], 1)
     return door.transact(mark, *transfer(1 + number % ACCOUNTS, 1 + (number + 1) % ACCOUNTS, 1), timeout_ms=2_000)
 
 
 def outcome_of(door: Door, answer: Answer) -> str:
-    """committed, aborted, or "" when nobody knows; asks at the Location where the answer says so."""
+    """Returns "committed", "aborted", or "" if there is no id. After a 504 it fences the transaction at Location."""
     if answer.status == 200:
         return "committed"
     if answer.status != 504:

@@ -1,6 +1,7 @@
-"""Isolation as users meet it: every schedule of schedules.txt with real sessions on real nodes, over REST and through
-the client, with the rows on one shard and on three, whoever is the oldest. What was committed is a serial execution
-that agrees with real time."""
+"""Runs every schedule of schedules.txt on real nodes, and checks that the result is strictly serializable.
+
+Each runs over REST and through the client, on one shard and on three, with every order of the sessions' ages.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +21,12 @@ from tests.e2e.rest import Door
 from tests.e2e.schedules import FINAL, ROWS, SCHEDULES, TABLE, Answer, Run, Schedule, answer, placed, wrong
 from tests.e2e.web import WebServer
 
-TRIES = 5  # nobody may have been committed when a group got another leader meanwhile: then there is nothing to judge
+TRIES = 5  # a leader change may abort all sessions, which leaves nothing to check
 KEYS = {f"{{{number}}}": number for number in range(1, 5)}
 
 
 class Stage(NamedTuple):
-    """A cluster with the table; `keys` are those of rows that lie on as many shards as there are."""
+    """Holds a cluster with the table. `keys` are spread over all its shards."""
 
     cluster: LocalCluster
     observer: Cluster
@@ -35,7 +36,7 @@ class Stage(NamedTuple):
 
 @pytest.fixture(scope="module", params=[1, 3], ids=["one shard", "three shards"])
 def stage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
-    """Each session of the client talks to a node of its own."""
+    """Each client session uses a different node."""
     shards = int(request.param)
     with served(tmp_path_factory.mktemp("cluster"), shards=shards) as cluster, cluster.operator() as observer:
         observer.execute(TABLE)
@@ -53,7 +54,7 @@ def stage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 def spread(shards: int) -> dict[str, int]:
-    """Keys of rows, the next one always on the next shard."""
+    """Returns keys that cycle through the shards."""
     found: dict[str, int] = {}
     for key in count(1):
         if len(found) == len(KEYS):
@@ -64,7 +65,7 @@ def spread(shards: int) -> dict[str, int]:
 
 
 def shown(played: Played) -> str:
-    """The transcript of a run, for who has to understand it."""
+    """Returns a readable transcript of a run."""
     lines = []
     for place, step in enumerate(played.run.schedule.steps):
         told = played.run.answers.get(place, "")
@@ -97,8 +98,8 @@ def test_a_schedule_is_serial(stage: Stage, door: str, name: str, seniority: tup
 
 
 @pytest.mark.parametrize("name", ["G0", "P4-for-update"])
-def test_who_is_younger_is_seen_to_wait_and_nobody_is_ended(stage: Stage, name: str) -> None:
-    """With FOR UPDATE already where it reads."""
+def test_the_younger_session_waits_and_none_is_aborted(stage: Stage, name: str) -> None:
+    """With FOR UPDATE it already waits at its read."""
     schedule, setup = SCHEDULES[name].placed(stage.keys), [placed(ROWS, stage.keys)]
     for _ in range(TRIES):
         played = play(schedule, setup, ["T1", "T2"], stage.sessions["REST"], stage.observer, stage.cluster.secret)
@@ -111,11 +112,11 @@ def test_who_is_younger_is_seen_to_wait_and_nobody_is_ended(stage: Stage, name: 
 
 # -- the judge
 
-SERIAL_ANYWAY = {"G0", "OTV", "PMP-write"}  # as their steps stand, whoever waits or not
+SERIAL_ANYWAY = {"G0", "OTV", "PMP-write"}  # their steps give a serial result even without locks
 
 
 def without_isolation(schedule: Schedule) -> Run:
-    """On a database that everybody writes into at once; a rollback undoes nothing."""
+    """Runs the schedule on a database where writes are visible at once and a rollback undoes nothing."""
     database = sqlite3.connect(":memory:", isolation_level=None)
     setup = [placed(ROWS, KEYS)]
     for sql in (TABLE, *setup):
@@ -137,13 +138,13 @@ def without_isolation(schedule: Schedule) -> Run:
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_the_judge_knows_what_happens_without_isolation(name: str) -> None:
+def test_the_judge_rejects_runs_without_isolation(name: str) -> None:
     run = without_isolation(SCHEDULES[name])
     assert (wrong(run) == "") == (name in SERIAL_ANYWAY)
 
 
-def test_the_judge_knows_real_time() -> None:
-    """T3 saw nothing of T2: serial, were it not that it began when T2 had ended."""
+def test_the_judge_enforces_real_time_order() -> None:
+    """T3 does not see T2's write. That would be serializable, but T3 began after T2 had ended."""
     schedule = Schedule("", "", tuple(SCHEDULES["G2-two-edges"].placed(KEYS).steps))
     setup = [placed(ROWS, KEYS)]
     before = [[1, 10], [2, 20]]
@@ -154,7 +155,7 @@ def test_the_judge_knows_real_time() -> None:
     assert wrong(run._replace(began={"T1": 0.0, "T2": 1.0, "T3": 1.5})) == ""
 
 
-def test_the_judge_knows_a_mix_of_two_writers_and_a_write_of_nothing() -> None:
+def test_the_judge_rejects_mixed_writes_and_wrong_row_counts() -> None:
     run = without_isolation(SCHEDULES["G0"])
     assert wrong(run) == ""
     assert wrong(run._replace(final=[[1, 12], [2, 21]])) != ""

@@ -1,4 +1,4 @@
-"""`manage.py selfcheck` on a cluster of real processes as a user meets it, and its verdicts in the admin."""
+"""Tests `manage.py selfcheck` on a real cluster, and its verdicts in the admin."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def web(local_cluster: LocalCluster) -> Iterator[WebServer]:
 
 
 def refused(home: Path, *options: str) -> tuple[int, str]:
-    """(exit status, the words) of a run that must not work."""
+    """Returns (exit status, standard error) of a run that should fail."""
     command = [sys.executable, str(ROOT / "manage.py"), "selfcheck", *options]
     environment = {"TXSTORE_HOME": str(home), "PATH": "/usr/bin:/bin"}
     ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
@@ -61,7 +61,7 @@ def refused(home: Path, *options: str) -> tuple[int, str]:
 
 
 class Said(NamedTuple):
-    """What a run printed, and how the watch then says that self-checks are."""
+    """Holds a run's output, and the state of the health check afterwards."""
 
     text: str
     health: dict[str, Any]
@@ -69,16 +69,14 @@ class Said(NamedTuple):
 
 @pytest.fixture(scope="module")
 def said(web: WebServer) -> Said:
-    """By a run whose verdicts are there from then on."""
+    """Runs one self-check, whose verdicts stay in the database."""
     text = web.manage("selfcheck", "--seconds", "3", "--clients", "2")
     status, _, health = RestClient(web.address, web.token).send("GET", "/api/v1/health")
     assert status == 200
     return Said(text, next(each for each in health["checks"] if each["check"] == "self_check"))
 
 
-def test_it_says_of_each_workload_what_it_found_and_leaves_nothing(
-    said: Said, web: WebServer, local_cluster: LocalCluster
-) -> None:
+def test_it_reports_each_workload_and_drops_its_tables(said: Said, web: WebServer, local_cluster: LocalCluster) -> None:
     assert said.text.count("no anomaly") == 7
     assert said.text.rstrip().endswith("The clients' history is strictly serializable.")
     with local_cluster.client() as client:
@@ -93,7 +91,7 @@ def test_it_says_of_each_workload_what_it_found_and_leaves_nothing(
     assert all(state == "ok" and happened > 0 for _, state, happened in verdicts)
 
 
-def test_what_makes_no_sense_is_refused_before_anything_is_done(local_cluster: LocalCluster) -> None:
+def test_invalid_options_are_refused_before_anything_is_done(local_cluster: LocalCluster) -> None:
     for options, words in (
         (["--workloads", "elle"], "no workload is called 'elle'"),
         (["--seconds", "0"], "seconds must be above 0"),
@@ -105,7 +103,7 @@ def test_what_makes_no_sense_is_refused_before_anything_is_done(local_cluster: L
         assert "Nothing was done" in said
 
 
-def test_a_cluster_that_does_not_answer_is_told(tmp_path: Path) -> None:
+def test_an_unreachable_cluster_is_reported(tmp_path: Path) -> None:
     status, said = refused(tmp_path / "nowhere")
     assert (status, "No cluster answers" in said) == (2, True)
     home = Home(tmp_path / "home")

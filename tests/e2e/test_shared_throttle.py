@@ -1,5 +1,7 @@
-"""Two web servers count requests and wrong passwords together in Redis; without Redis no request is refused, and each
-counts wrong passwords for itself."""
+"""Checks that two web servers share their counts of requests and wrong passwords in Redis.
+
+Without Redis, requests are not limited, and each server counts wrong passwords separately.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ def redis() -> Iterator[Redis]:
 
 
 def tried(login: AdminDoor) -> int:
-    """The status of a wrong password."""
+    """Tries a wrong password and returns the HTTP status."""
     try:
         login.post("/admin/login/", {"username": "admin", "password": "wrong"})
     except HTTPError as error:
@@ -32,7 +34,7 @@ def tried(login: AdminDoor) -> int:
     return 200
 
 
-def test_one_count_for_all_servers_as_long_as_there_is_redis(local_cluster: LocalCluster, redis: Redis) -> None:
+def test_servers_share_one_count_while_redis_is_up(local_cluster: LocalCluster, redis: Redis) -> None:
     settings = {"TXSTORE_CACHE_URL": redis.url, "TXSTORE_THROTTLE_QUESTIONS": "20/day"}
     webs = [WebServer(local_cluster, **settings) for _ in range(2)]
     try:

@@ -1,4 +1,4 @@
-"""Large values: a request over a bound is refused, and whatever gets into a log is written by every replica."""
+"""Checks that oversized requests are refused, and that large values stop no replica."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ def client_of_all(local_cluster):
 
 
 def is_served(client: Cluster) -> bool:
-    """The shard still counts, on a majority of its replicas at least."""
+    """Returns whether the shard still accepts writes and every group has a leader."""
     client.execute("UPDATE large SET b = b + 1 WHERE id = 1", expect_rows=1, timeout=30)
     return not [group for group in client.status()["groups"] if not group["leader"]]
 
 
-def test_what_a_transaction_writes_and_gives_on_a_shard_is_bounded(rows: Cluster) -> None:
+def test_a_transactions_writes_and_results_on_a_shard_are_limited(rows: Cluster) -> None:
     statement = ("UPDATE large SET b = b + 1 WHERE id = 1 RETURNING s, s, s, s", [])
-    with pytest.raises(TooLarge):  # or over the budget of CPU time, which is as well
+    with pytest.raises(TooLarge):  # exceeding the CPU budget raises the same error
         rows.execute_many([statement] * 3, timeout=30)
     assert is_served(rows)
 
 
-def test_so_is_what_many_reads_give_together(rows: Cluster) -> None:
+def test_the_combined_result_of_many_reads_is_limited(rows: Cluster) -> None:
     with pytest.raises(TooLarge, match="ask for less at once"):
         rows.execute_many([("SELECT s FROM large WHERE id = 1", [])] * 100, timeout=30)
 
@@ -54,7 +54,7 @@ def test_an_interactive_transaction_is_refused_when_it_has_grown_too_large(rows:
     assert rows.query("SELECT count(*) FROM grown")[0] == [0]
 
 
-def test_an_error_quotes_no_more_than_a_little_of_a_value(rows: Cluster) -> None:
+def test_an_error_shortens_a_long_value(rows: Cluster) -> None:
     with pytest.raises(BadRequest) as caught:
         rows.execute("UPDATE large SET b = CAST($1 || s AS BIGINT) WHERE id = 1", ["z" * (3 * MIB)], timeout=30)
     assert caught.value.info.sqlstate == "22P02"

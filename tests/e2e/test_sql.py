@@ -1,4 +1,4 @@
-"""The catalog over nodes: a table made at one is usable at all at once, whole on every shard, and made by one only."""
+"""Checks across nodes that schema changes are atomic on all shards and visible everywhere at once."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_table_is_usable_at_every_node_as_soon_as_it_is_made(local_cluster: Lo
 
 
 def test_a_node_that_planned_without_the_table_plans_afresh(local_cluster: LocalCluster) -> None:
-    """ "No such table" is told by a node whose catalog is asked of s0's leader, and is no longer told afterwards."""
+    """A node checks with s0's leader before it reports a missing table, and does not cache that error."""
     with local_cluster.client(1) as first, local_cluster.client(3) as third:
         with pytest.raises(BadRequest) as caught:
             third.query("SELECT * FROM afresh")
@@ -42,7 +42,7 @@ def test_a_node_that_planned_without_the_table_plans_afresh(local_cluster: Local
 
 
 def create(client: Cluster, start: Barrier, name: str, column: str) -> str:
-    """The SQLSTATE of the attempt to make a table whose only other column is `column`."""
+    """Tries to create a table with an id and `column`, and returns the SQLSTATE."""
     start.wait(10)
     try:
         client.execute(f"CREATE TABLE {name} (id BIGINT PRIMARY KEY, {column} BIGINT)")
@@ -51,7 +51,7 @@ def create(client: Cluster, start: Barrier, name: str, column: str) -> str:
     return "00000"
 
 
-def test_of_three_who_make_the_same_table_one_does_and_it_is_whole_on_every_shard(local_cluster: LocalCluster) -> None:
+def test_one_of_three_concurrent_creates_of_a_table_wins_on_every_shard(local_cluster: LocalCluster) -> None:
     clients = [local_cluster.client(node) for node in local_cluster.numbers]
     start = Barrier(len(clients))
     with ThreadPoolExecutor(len(clients)) as threads:
@@ -66,7 +66,7 @@ def test_of_three_who_make_the_same_table_one_does_and_it_is_whole_on_every_shar
 
 
 def check_whole(clients: list[Cluster], name: str, column: str) -> None:
-    """Rows on all six shards, and the winner's column, at every node."""
+    """Asserts that every node sees rows on all six shards, with the winner's column."""
     filled = clients[0].execute_many(
         [(f"INSERT INTO {name} (id, {column}) VALUES ($1, $2)", [key, 2 * key], 1) for key in KEYS]
     )
@@ -76,7 +76,7 @@ def check_whole(clients: list[Cluster], name: str, column: str) -> None:
         assert (rows.columns, list(rows)) == (["id", column], [[key, 2 * key] for key in KEYS])
 
 
-def test_tables_of_several_names_made_side_by_side_are_all_there(local_cluster: LocalCluster) -> None:
+def test_different_tables_can_be_created_concurrently(local_cluster: LocalCluster) -> None:
     clients = [local_cluster.client(node) for node in local_cluster.numbers]
     start = Barrier(len(clients))
     with ThreadPoolExecutor(len(clients)) as threads:
@@ -89,8 +89,8 @@ def test_tables_of_several_names_made_side_by_side_are_all_there(local_cluster: 
         client.close()
 
 
-def test_a_table_grows_and_goes_at_every_node_at_once(local_cluster: LocalCluster) -> None:
-    """Each step at another node than the last, and nobody waits between them."""
+def test_add_column_and_drop_table_are_visible_at_every_node_at_once(local_cluster: LocalCluster) -> None:
+    """Consecutive steps use different nodes, without any pause."""
     with (
         local_cluster.client(1) as first,
         local_cluster.client(2) as second,
@@ -115,7 +115,7 @@ def test_a_table_grows_and_goes_at_every_node_at_once(local_cluster: LocalCluste
             second.execute("DROP TABLE IF EXISTS growing")
 
 
-def test_writers_go_on_while_columns_come(local_cluster: LocalCluster) -> None:
+def test_writers_continue_while_columns_are_added(local_cluster: LocalCluster) -> None:
     with local_cluster.client(1) as client:
         client.execute("CREATE TABLE busy (id BIGINT PRIMARY KEY, n INT NOT NULL DEFAULT 0)")
         client.execute_many([("INSERT INTO busy (id) VALUES ($1)", [key]) for key in KEYS])
@@ -162,8 +162,8 @@ def test_values_of_every_type_come_back_from_another_node(local_cluster: LocalCl
         assert row[1:] == [b"\0\xffx", "3.0000000000000000"]
 
 
-def test_what_only_shows_when_rows_meet_is_found_before_the_commit(local_cluster: LocalCluster) -> None:
-    """Each shard's sum is in range, theirs together is not."""
+def test_an_error_in_merging_rows_is_found_before_the_commit(local_cluster: LocalCluster) -> None:
+    """Each shard's sum is in range, but the total is not."""
     with local_cluster.client(1) as client:
         client.execute("CREATE TABLE wide (id INT PRIMARY KEY, d float8)")
         client.execute_many([("INSERT INTO wide VALUES ($1, 1.7e308)", [key]) for key in KEYS])
@@ -177,7 +177,7 @@ def test_what_only_shows_when_rows_meet_is_found_before_the_commit(local_cluster
 
 
 @pytest.mark.parametrize("writes", [False, True], ids=["reads only", "writes"])
-def test_the_rows_that_a_select_must_have_are_those_of_its_result(local_cluster: LocalCluster, writes: bool) -> None:
+def test_expect_rows_applies_to_the_merged_result_of_a_select(local_cluster: LocalCluster, writes: bool) -> None:
     name = f"expected_{int(writes)}"
     change = f"UPDATE {name} SET seen = seen + 1 WHERE id = 1"
     selects = {

@@ -21,7 +21,7 @@ WAIT_S = 30.0
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """With one row."""
+    """Runs a cluster with one row."""
     cluster = LocalCluster(tmp_path, restart_s=None)
     try:
         cluster.start_all()
@@ -34,7 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         cluster.terminate()
 
 
-def test_an_emptied_node_is_refused_by_name_and_the_real_one_is_welcome_again(cluster: LocalCluster) -> None:
+def test_an_emptied_node_is_refused_until_its_data_is_restored(cluster: LocalCluster) -> None:
     _start_emptied(cluster, 2)
     with cluster.client(1, 3) as client:
         client.execute("INSERT INTO notes VALUES (2, 'without n2')")
@@ -44,8 +44,8 @@ def test_an_emptied_node_is_refused_by_name_and_the_real_one_is_welcome_again(cl
         assert _rows(client) == [1, 2]
 
 
-def test_a_majority_that_lost_its_data_serves_nothing_until_one_of_it_is_back(cluster: LocalCluster) -> None:
-    """Who is left has all the data and must not go on alone; it says that nobody leads, and that nothing happened."""
+def test_nothing_is_served_after_a_majority_lost_its_data_until_one_node_is_restored(cluster: LocalCluster) -> None:
+    """The remaining node has all the data but must not serve alone. It reports that there is no leader."""
     for node in (2, 3):
         _start_emptied(cluster, node)
     with cluster.client(1) as client:
@@ -65,7 +65,7 @@ def test_a_majority_that_lost_its_data_serves_nothing_until_one_of_it_is_back(cl
 
 
 def _start_emptied(cluster: LocalCluster, node: int) -> None:
-    """It ends by itself, and says why."""
+    """Starts the node without its data, and asserts that it exits with an explanation."""
     data = cluster.home(node) / "data"
     cluster.kill(node)
     data.rename(data.with_name("away"))
@@ -82,7 +82,7 @@ def _bring_back(cluster: LocalCluster, node: int) -> None:
 
 
 def _rows(client: Cluster) -> list[int]:
-    """Empty while nobody serves."""
+    """Returns the ids, or none while the cluster is unavailable."""
     try:
         return [id for (id,) in client.query("SELECT id FROM notes ORDER BY id")]
     except Unavailable:

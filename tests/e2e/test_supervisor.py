@@ -1,4 +1,4 @@
-"""The supervisor with small programs: who is started again, and that nobody outlives it."""
+"""Uses small programs to test which ones the supervisor restarts, and that none outlives it."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def program(folder: Path, name: str, code: str, **fields: Any) -> dict[str, Any]
 
 
 def eventually(question: Callable[[], Any], timeout_s: float = 10.0) -> Any:
-    """The first answer that is true; fails after `timeout_s`."""
+    """Polls until the result is true and returns it. Fails after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while not (answer := question()):
         assert time.monotonic() < deadline, "it did not happen in time"
@@ -78,7 +78,7 @@ def eventually(question: Callable[[], Any], timeout_s: float = 10.0) -> Any:
 
 
 def is_alive(pid: int) -> bool:
-    """Does the process run? A zombie does not."""
+    """A zombie does not count as alive."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:
@@ -86,7 +86,7 @@ def is_alive(pid: int) -> bool:
 
 
 def pid_in(file: Path) -> int:
-    """The pid that a file names; waits for the file."""
+    """Waits for a pid file and returns its pid."""
     return int(eventually(lambda: file.exists() and file.read_text()))
 
 
@@ -117,7 +117,7 @@ def test_a_program_that_was_killed_starts_again(supervise, tmp_path):
     assert pid_in(tmp_path / "b") == b, "the other program goes on"
 
 
-def test_never_leaves_a_program_dead_and_takes_its_pid_file_away(supervise, tmp_path):
+def test_without_restarts_a_program_stays_dead_and_loses_its_pid_file(supervise, tmp_path):
     up = supervise(program(tmp_path, "a", WAITS, restart_s=None), program(tmp_path, "b", WAITS))
     os.kill(pid_in(tmp_path / "a"), signal.SIGKILL)
     assert "a was ended by SIGKILL and stays down" in up.stdout.readline()
@@ -132,12 +132,12 @@ def test_a_program_that_keeps_ending_waits_longer_each_time(supervise, tmp_path)
     assert waits == [f"a ended with 3, starts again in {wait} s" for wait in ("0.1", "0.2", "0.2", "0.2")]
 
 
-def test_a_program_that_would_only_end_again_stays_down(supervise, tmp_path):
+def test_a_program_that_exits_with_its_final_code_stays_down(supervise, tmp_path):
     up = supervise(program(tmp_path, "a", "raise SystemExit(3)", restart_s=0.05, final_code=3))
     assert "a ended with 3 and stays down" in up.stdout.readline()
 
 
-def test_what_somebody_else_runs_is_left_alone_and_started_when_that_has_ended(supervise, tmp_path):
+def test_a_program_that_already_runs_elsewhere_is_started_only_after_it_exits(supervise, tmp_path):
     (tmp_path / "a").write_text("4711\n")
     with (tmp_path / "lock").open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
@@ -203,7 +203,7 @@ def test_kill_9_of_the_supervisor_leaves_no_child_nor_grandchild(supervise, tmp_
     eventually(lambda: not any(is_alive(pid) for pid in pids))
 
 
-def test_what_a_program_leaves_in_its_group_ends_with_it(supervise, tmp_path):
+def test_a_programs_process_group_ends_with_it(supervise, tmp_path):
     supervise(program(tmp_path, "a", FORKS.format(tie="pass", file=str(tmp_path / "grandchild"))))
     grandchild = pid_in(tmp_path / "grandchild")
     os.kill(pid_in(tmp_path / "a"), signal.SIGKILL)
@@ -217,7 +217,7 @@ def test_a_long_log_is_cut_and_its_last_part_kept(supervise, tmp_path):
     assert (tmp_path / "a.log.1").stat().st_size == 200_001
 
 
-def test_on_a_full_disk_programs_start_again_and_are_named_when_there_is_room(supervise, tmp_path):
+def test_on_a_full_disk_a_program_restarts_when_there_is_room(supervise, tmp_path):
     with mounted(tmp_path / "disk", "4m") as disk:
         up = supervise(program(disk, "a", WAITS, restart_s=1.0), program(disk, "b", WAITS))
         a, b = pid_in(disk / "a"), pid_in(disk / "b")

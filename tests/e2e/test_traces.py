@@ -1,4 +1,4 @@
-"""What nodes remember of transactions, on real processes: the same from every node, with one of them killed, too."""
+"""Checks on real processes that every node returns the same trace of a transaction, and what a restart loses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 
 def pair_of_two_shards(bank: Cluster) -> tuple[int, int]:
-    """Two accounts that lie on different shards."""
+    """Returns two accounts on different shards."""
     for target in range(2, ACCOUNTS + 1):
         if len(transfer(bank, 1, target).shards) == 2:
             return 1, target
@@ -34,8 +34,8 @@ def pair_of_two_shards(bank: Cluster) -> tuple[int, int]:
 
 
 def complete(client: Cluster, id: str) -> Trace:
-    """The trace, once every shard has ended it (which comes after the answer), by all nodes: on a busy machine one may
-    have answered too late."""
+    """Waits for a trace from all nodes in which every shard has applied the outcome. Shards do that after the reply,
+    and on a busy machine a node may report too late."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         trace = client.trace(id)
@@ -46,9 +46,7 @@ def complete(client: Cluster, id: str) -> Trace:
         time.sleep(0.05)
 
 
-def test_a_transfer_over_two_shards_leaves_every_step_and_every_node_tells_the_same(
-    bank: Cluster, local_cluster: LocalCluster
-) -> None:
+def test_every_node_returns_all_steps_of_a_transfer_over_two_shards(bank: Cluster, local_cluster: LocalCluster) -> None:
     reply = transfer(bank, *pair_of_two_shards(bank))
     trace = complete(bank, reply.id)
     assert trace.fate is not None
@@ -77,7 +75,7 @@ def test_a_transfer_over_two_shards_leaves_every_step_and_every_node_tells_the_s
             }
 
 
-def test_what_a_program_notes_is_in_the_trace_that_every_node_tells(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_every_node_returns_a_programs_notes_in_the_trace(bank: Cluster, local_cluster: LocalCluster) -> None:
     id, at_us = transfer(bank, 1, 2).id, time.time_ns() // 1_000
     notes = [(id, at_us, "prepared", "billing", ""), (id, at_us + 700, "committed", "billing", "by recovery")]
     with pytest.raises(Forbidden):
@@ -115,7 +113,7 @@ def test_an_interactive_transaction_that_only_read_is_confirmed_and_released_by_
             assert gateway[-3:] == [steps.CONFIRMED, steps.CONFIRMED, steps.ANSWERED]
 
 
-def test_an_interactive_transaction_is_listed_with_each_shard_that_it_asked_also_when_it_is_rolled_back(
+def test_an_interactive_transaction_is_listed_with_its_shards_even_after_a_rollback(
     bank: Cluster,
 ) -> None:
     def listed(id: str) -> tuple[str, list[str]]:
@@ -170,7 +168,7 @@ def test_nothing_stays_in_doubt_when_nothing_runs(bank: Cluster) -> None:
         time.sleep(0.05)
 
 
-def test_questions_that_mean_nothing_are_refused(bank: Cluster) -> None:
+def test_invalid_filters_and_ids_are_refused(bank: Cluster) -> None:
     for wrong in ({"filter": "fastest"}, {"limit": 0}, {"after": "x"}):
         with pytest.raises(BadRequest):
             bank.transactions(**wrong)  # type: ignore[arg-type]
@@ -189,14 +187,14 @@ def test_an_id_that_was_never_begun_has_no_steps_and_a_fate(bank: Cluster) -> No
     assert all(since_us > 0 for since_us in trace.since_us.values())
 
 
-def test_a_restarted_node_notes_nothing_of_what_it_applies_again(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_a_restarted_node_does_not_trace_replayed_entries(bank: Cluster, local_cluster: LocalCluster) -> None:
     id = transfer(bank, *pair_of_two_shards(bank)).id
     complete(bank, id)
     victim = next(node for node in local_cluster.numbers if node != ids.node_of(ids.from_text(id)))
-    life = local_cluster.statistics(victim)["boot"]
+    boot = local_cluster.statistics(victim)["boot"]
     local_cluster.kill(victim)
     deadline = time.monotonic() + PATIENCE_S
-    while life_of(local_cluster, victim) != life + 1:
+    while boot_of(local_cluster, victim) != boot + 1:
         assert time.monotonic() < deadline
         time.sleep(0.05)
     local_cluster.wait_ready(caught_up=True)
@@ -206,15 +204,15 @@ def test_a_restarted_node_notes_nothing_of_what_it_applies_again(bank: Cluster, 
     assert after.fate.state == "committed"
 
 
-def life_of(local_cluster: LocalCluster, node: int) -> int:
-    """0 while it does not answer."""
+def boot_of(local_cluster: LocalCluster, node: int) -> int:
+    """Returns the node's boot number, or 0 if it does not answer."""
     try:
         return int(local_cluster.statistics(node)["boot"])
     except StoreError:
         return 0
 
 
-def test_the_status_tells_seconds_and_changes(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_the_status_has_rates_per_second_and_changes(bank: Cluster, local_cluster: LocalCluster) -> None:
     committed = local_cluster.status()["requests"]["committed"]
     deadline = time.monotonic() + PATIENCE_S
     while True:

@@ -1,4 +1,4 @@
-"""@transactional on a real cluster: contention, what is nested, a node that dies, a fence."""
+"""Tests @transactional on a real cluster, with contention, nesting, a dying node and a fence."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def named(settings: Any, bank: Cluster) -> None:
 
 @transactional
 def add(id: int, amount: int) -> int:
-    """Reads and writes in requests of their own."""
+    """Reads and writes in separate requests."""
     ((has,),) = current().query(READ, [id])
     current().execute("UPDATE held SET balance = $1 WHERE id = $2", [has + amount, id], expect_rows=1)
     return int(has) + amount
@@ -53,7 +53,7 @@ def move(source: int, target: int, amount: int) -> None:
     add(target, amount)
 
 
-def test_functions_of_functions_under_contention_keep_the_sum(bank: Cluster) -> None:
+def test_nested_functions_under_contention_keep_the_sum(bank: Cluster) -> None:
     moves = [(1 + n % 3, 1 + (n + 1) % 3) for n in range(36)]
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(lambda each: move(*each, 1), moves))
@@ -81,7 +81,7 @@ def test_an_inner_function_that_fails_is_undone_alone(bank: Cluster) -> None:
     assert total(bank) == ACCOUNTS * BALANCE
 
 
-def test_it_goes_on_when_the_node_that_holds_it_is_killed(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_a_function_is_retried_when_its_node_is_killed(bank: Cluster, local_cluster: LocalCluster) -> None:
     holders: list[int] = []
 
     @transactional(timeout=50.0)
@@ -98,7 +98,7 @@ def test_it_goes_on_when_the_node_that_holds_it_is_killed(bank: Cluster, local_c
     bank.execute(ADD, [-2, 7])
 
 
-def test_one_that_is_fenced_is_not_run_again(bank: Cluster) -> None:
+def test_a_fenced_function_is_not_retried(bank: Cluster) -> None:
     calls: list[str] = []
 
     @transactional

@@ -1,4 +1,4 @@
-"""`up` as a user meets it: what it refuses, what it says, that it carries on, and that it leaves nothing behind."""
+"""Tests `up` as users run it: its refusals, its output, restarts, and that it leaves no processes behind."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ READY_S = 60.0
 
 
 class Up:
-    """One run of `manage.py up` on `home`, with everything it prints in `home.path/../said`."""
+    """Runs `manage.py up` on `home`, and writes its output to the file `said` next to the home."""
 
     def __init__(self, home: Home, code: Path = ROOT, **variables: str) -> None:
         self.home = home
@@ -47,19 +47,19 @@ class Up:
         return self.process.wait(15)
 
     def pids(self) -> list[int]:
-        """What it started, whoever its parent is now; not `up` itself."""
+        """Returns the processes that `up` started, including orphans."""
         return [pid for pid in processes_of(self.home) if pid != self.process.pid]
 
 
 def processes_of(home: Home) -> list[int]:
-    """Every process that has this home in its environment."""
+    """Returns every process that has this home in its environment."""
     mark = f"TXSTORE_HOME={home.path}".encode()
     pids = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal()]
     return [pid for pid in pids if mark in _environment_of(pid)]
 
 
 def _environment_of(pid: int) -> list[bytes]:
-    """Empty for a process that has ended, also while it is a zombie."""
+    """Returns nothing for a process that has exited or is a zombie."""
     try:
         return Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     except OSError:
@@ -67,7 +67,7 @@ def _environment_of(pid: int) -> list[bytes]:
 
 
 def ports() -> dict[str, str]:
-    """Variables with ports that are free just now, the nodes' three in a row."""
+    """Returns variables with free ports, three consecutive ones for the nodes."""
     while True:
         web, first = free_ports(2)
         if web not in range(first, first + 3) and all(is_free(port) for port in range(first, first + 3)):
@@ -94,7 +94,7 @@ def start(home) -> Iterator[type[Up]]:
 
 
 def node_pid(home: Home, node: int) -> int:
-    """The pid in the node's file; 0 while there is none."""
+    """Returns the pid from the node's pid file, or 0 if there is none."""
     try:
         return int((home.node_folder(node) / "pid").read_text())
     except FileNotFoundError:
@@ -106,11 +106,11 @@ def wait_for_line(log: Path, words: str) -> None:
 
 
 def wait_for_web(variables: dict[str, str]) -> None:
-    """Until somebody listens on its port."""
+    """Waits until the web server's port is in use."""
     eventually(lambda: not is_free(int(variables["TXSTORE_WEB_PORT"])), READY_S)
 
 
-def test_a_wrong_wish_ends_with_2_and_makes_nothing(home, start):
+def test_an_invalid_setting_exits_with_2_and_creates_nothing(home, start):
     up = start(TXSTORE_NODES="2")
     assert up.process.wait(20) == 2
     assert "TXSTORE_REPLICAS is 3, but there are only 2 nodes" in up.said()
@@ -159,7 +159,7 @@ def test_up_ends_with_the_make_that_started_it(home, tmp_path):
     eventually(lambda: processes_of(home) == [])
 
 
-def test_a_cluster_welcomes_restarts_its_nodes_and_carries_on(home, start):
+def test_up_prints_a_working_command_restarts_nodes_and_runs_again(home, start):
     variables = ports()
     first = start(**variables)
     first.wait_ready()

@@ -1,7 +1,7 @@
-"""One verdict on health, wherever it is told: `up` runs, and its worker, a node, the canary and beat fail in turn.
+"""Checks that all interfaces give the same health verdict while the worker, beat, a node and the canary fail in turn.
 
-An onlooker compares the places that can be asked, again and again through all of it. The webhook has to tell the same
-of each subject as soon as the checks have confirmed it.
+An onlooker keeps comparing the API, `/readyz` and the admin's pages. The webhook must agree as soon as the checks have
+confirmed a change.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from txstore.config.home import Home
 
 CLUSTER, LIST = "/admin/cluster/live/", "/admin/monitoring/standing/"
 MOVE = "UPDATE txstore_canary SET turns = turns + $1 WHERE id = 8"
-TOLD_S = 45.0  # the longest way is that of a stopped worker, which is missed after 20 s
+TOLD_S = 45.0  # the slowest case is a stopped worker, which is noticed after 20 s
 PRECISE = timedelta(seconds=1)
 
 
-class Told(NamedTuple):
-    """What a place says: the state of all, and the reasons, or the checks, with their states."""
+class Verdict(NamedTuple):
+    """Holds one interface's overall state, with its reasons or with the state of each check."""
 
     state: str
     why: frozenset[str]
 
 
 class Onlooker:
-    """Asks all places in turn, and keeps every moment at which two of them differ."""
+    """Queries all interfaces in turn, and records every disagreement."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
@@ -48,12 +48,12 @@ class Onlooker:
         self.states: list[str] = []
         self.differences: list[Any] = []
 
-    def health(self) -> tuple[Told, Told]:
-        """Of the API: with reasons, and with checks."""
+    def health(self) -> tuple[Verdict, Verdict]:
+        """Returns the API's verdict twice: with its reasons, and with its checks."""
         body = self._watch.door.ask("GET", PATH).body
         checks = {f"{check['check']} {check['state']}" for check in body["checks"] if check["enabled"]}
         reasons = {reason["words"] for reason in body["reasons"]}
-        return Told(body["state"], frozenset(reasons)), Told(body["state"], frozenset(checks))
+        return Verdict(body["state"], frozenset(reasons)), Verdict(body["state"], frozenset(checks))
 
     def look(self) -> None:
         before, ready, pages = self.health(), self.ready(), {each: self.page(each) for each in (CLUSTER, LIST)}
@@ -63,17 +63,17 @@ class Onlooker:
                 self.differences.append((now(), before, ready, pages))
         self.looks += 1
 
-    def ready(self) -> Told:
-        """Of `/readyz`, which has no names, addresses or errors for a stranger."""
+    def ready(self) -> Verdict:
+        """Returns the verdict of `/readyz`, which is public and must not contain names, addresses or errors."""
         text = str(self._watch.door.ask("GET", "/readyz").body)
         first, *lines = [line.split("\t") for line in text.splitlines()]
         assert re.search(r"n\d|\d\.\d|answer ", text) is None, text
-        return Told(first[0], frozenset(f"{check} {state}" for state, check in lines))
+        return Verdict(first[0], frozenset(f"{check} {state}" for state, check in lines))
 
-    def page(self, path: str) -> Told:
+    def page(self, path: str) -> Verdict:
         text = self._watch.admin.get(path)
         (state,) = re.findall(r'data-state="(\w+)"', text)
-        return Told(state, frozenset(map(html.unescape, re.findall(r'class="tx-words">([^<]*)<', text))))
+        return Verdict(state, frozenset(map(html.unescape, re.findall(r'class="tx-words">([^<]*)<', text))))
 
 
 @contextmanager
@@ -109,31 +109,31 @@ def watch(tmp_path: Path) -> Iterator[Watch]:
 
 
 def reasons(watch: Watch) -> dict[tuple[str, str], dict[str, Any]]:
-    """Those that are worth telling, by check and subject."""
+    """Returns the warnings and failures by check and subject."""
     found = watch.door.ask("GET", PATH).body["reasons"]
     return {(each["check"], each["subject"]): each for each in found if each["state"] in ("warn", "fail")}
 
 
 def told(watch: Watch) -> set[tuple[str, str]]:
-    """Check and subject of what the webhook told last that it is bad."""
+    """Returns (check, subject) of each problem that is still open according to the webhook."""
     last = {(flip["check"], flip["subject"]): flip["after"] for flip in watch.receiver.got}
     return {subject for subject, state in last.items() if state in ("warn", "fail")}
 
 
-def wait_until_told(watch: Watch, onlooker: Onlooker, *subject: str) -> None:
-    """By the API and the webhook, and nothing else is; without a subject: all is well. Then the onlooker has looked at
-    all places while this was so."""
+def wait_until_reported(watch: Watch, onlooker: Onlooker, *subject: str) -> None:
+    """Waits until the API and the webhook report exactly this problem, or none if there is no `subject`. Then it waits
+    until the onlooker has queried all interfaces."""
 
-    def is_told() -> bool:
+    def is_reported() -> bool:
         found = reasons(watch)
         return set(found) == told(watch) == ({subject} if subject else set()) and (found or watch.state() == "ok")
 
-    eventually(is_told, TOLD_S)
+    eventually(is_reported, TOLD_S)
     looks = onlooker.looks
     eventually(lambda: onlooker.looks > looks + 1, TOLD_S)
 
 
-def test_all_places_tell_the_same_at_every_moment(watch: Watch) -> None:
+def test_all_interfaces_agree_at_every_moment(watch: Watch) -> None:
     onlooker = Onlooker(watch)
     with looking(onlooker):
         for program in ("worker", "beat"):
@@ -141,25 +141,25 @@ def test_all_places_tell_the_same_at_every_moment(watch: Watch) -> None:
             eventually(lambda pid=pid: stopped_without_a_lock(pid, watch.home), READY_S)
             stopped_at = now()
             try:
-                wait_until_told(watch, onlooker, "watch", program)
+                wait_until_reported(watch, onlooker, "watch", program)
                 since = time_of(reasons(watch)["watch", program]["since"])
                 assert stopped_at - timedelta(seconds=8) < since < stopped_at + PRECISE, "its last sign of life"
             finally:
                 os.kill(pid, signal.SIGCONT)
-            wait_until_told(watch, onlooker)
+            wait_until_reported(watch, onlooker)
 
         killed_at = now()
         os.kill(node_pid(watch.home, 2), signal.SIGKILL)
-        wait_until_told(watch, onlooker, "node_answers", "n2")
+        wait_until_reported(watch, onlooker, "node_answers", "n2")
         assert abs(time_of(reasons(watch)["node_answers", "n2"]["since"]) - killed_at) < PRECISE
         assert f"n2 has not answered since {killed_at:%H:%M}" in watch.admin.get(CLUSTER)
-        wait_until_told(watch, onlooker)
+        wait_until_reported(watch, onlooker)
 
         with Cluster.connect(",".join(watch.home.node_addresses()), secret=watch.home.cluster_secret()) as program:
             program.execute(MOVE, [1])
-            wait_until_told(watch, onlooker, "canary", "cluster")
+            wait_until_reported(watch, onlooker, "canary", "cluster")
             program.execute(MOVE, [-1])
-        wait_until_told(watch, onlooker)
+        wait_until_reported(watch, onlooker)
     assert onlooker.differences == []
     assert {"ok", "fail"} <= set(onlooker.states)
     assert len(onlooker.states) > 100

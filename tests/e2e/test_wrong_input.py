@@ -1,5 +1,7 @@
-"""Wrong input on a real cluster, over HTTP and from a client that checks nothing: the answer of the table of errors,
-nothing changed, no trace in any log."""
+"""Sends wrong input to a real cluster, over HTTP and from a client that validates nothing.
+
+Each request must get its documented error, change nothing, and leave no traceback in any log.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,7 @@ def table(web: WebServer) -> Door:
 
 @pytest.fixture(autouse=True)
 def unchanged(table: Door, local_cluster: LocalCluster) -> Iterator[None]:
-    """After each test: the rows and tables are what they were, and no program had a fault."""
+    """Asserts after each test that rows and tables are unchanged, and that no program logged an unexpected error."""
     yield
     assert table.rows("SELECT * FROM kept ORDER BY id") == ROWS
     listed = table.ask("GET", "/api/v1/tables").body["results"]
@@ -61,7 +63,7 @@ BODIES: dict[str, tuple[bytes, int, str, str]] = {
     "10 MB of SQL": (requesting(DELETE, {"sql": "x" * (10 * MIB)}), 413, "too_large", ""),
     "10,000 statements": (requesting(*[DELETE] * 10_000), 413, "too_large", "54000"),
 }
-# What the second statement is, beside one that would delete everything.
+# Each of these follows a statement that would delete all rows.
 STATEMENTS: dict[str, tuple[str, Any, str]] = {
     "NUL in a parameter": ("SELECT $1", ["a\0b"], "22021"),
     "NUL in SQL": ("SELECT 'a\0b'", [], "22021"),
@@ -134,7 +136,7 @@ UNSUPPORTED = [
 
 
 @pytest.mark.parametrize("sql", UNSUPPORTED)
-def test_what_is_not_supported_is_refused_and_undoes_the_rest(table: Door, sql: str) -> None:
+def test_unsupported_sql_is_refused_and_undoes_the_rest(table: Door, sql: str) -> None:
     for steps in ([(sql, [])], [("DELETE FROM kept", []), (sql, [])]):
         answer = table.transact(*steps)
         assert answer.body.get("code") in ("not_supported", "bad_request"), answer
@@ -143,7 +145,7 @@ def test_what_is_not_supported_is_refused_and_undoes_the_rest(table: Door, sql: 
         assert problem["statement"] == len(steps) - 1
 
 
-def test_an_id_that_is_no_transactions_is_not_found(table: Door) -> None:
+def test_a_malformed_or_foreign_id_is_not_found(table: Door) -> None:
     foreign = ids.to_text(ids.mint(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
     for text in ("x", "t1", foreign, "T" + foreign[1:], foreign[:-1], foreign + "a", "%00", "%F0%9F", "..%2F..%2Fx"):
         check_problem(table.fate(text), 404, "not_found")
@@ -176,8 +178,8 @@ def test_a_wrong_header_is_refused(table: Door, headers: dict[str, str], status:
     ["", "Content-Length: -1\r\n", "Content-Length: x\r\n", "Content-Length: 99999999999999999999\r\n",
      "Content-Length: 5\r\nContent-Length: 6\r\n", "Transfer-Encoding: chunked\r\n", "Transfer-Encoding: x\r\n"],
 )  # fmt: skip
-def test_a_body_without_an_honest_length_is_refused(web: WebServer, table: Door, length: str) -> None:
-    """Over a bare socket. A body that says it is longer than it is never comes to an end: the caller gives up."""
+def test_a_body_without_a_valid_length_is_refused(web: WebServer, table: Door, length: str) -> None:
+    """The test uses a raw socket and closes its side, because a body shorter than announced would never end."""
     host, port = web.address.split(":")
     body = requesting(DELETE)
     head = f"POST {PATH} HTTP/1.1\r\nHost: {web.address}\r\nAuthorization: Bearer {web.token}\r\n"
@@ -192,7 +194,7 @@ def test_a_body_without_an_honest_length_is_refused(web: WebServer, table: Door,
     assert not answer or status[0].startswith(b"4"), answer
 
 
-def test_an_unknown_path_or_method_is_told_so(table: Door) -> None:
+def test_an_unknown_path_or_method_is_refused(table: Door) -> None:
     for path in ("/api", "/api/", "/api/v1", "/api/v2/cluster", "/api/v1/transactions/", "/api/v1/nothing"):
         check_problem(table.ask("GET", path), 404, "not_found")
     for method in ("PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "QUERY"):
@@ -201,14 +203,14 @@ def test_an_unknown_path_or_method_is_told_so(table: Door) -> None:
         assert "POST" in answer.headers["allow"]
 
 
-def test_more_query_parameters_than_are_read_are_refused(table: Door) -> None:
+def test_too_many_query_parameters_are_refused(table: Door) -> None:
     many = "&".join(f"a{number}=1" for number in range(3_000))
     for path in ("/api/v1/tables", "/api/docs/"):
         check_problem(table.ask("GET", f"{path}?{many}"), 400, "bad_request")
 
 
-def test_a_parameter_that_is_no_value_ends_no_node(table: Door, local_cluster: LocalCluster) -> None:
-    """Under a key, and in a transaction of another node: then a node must encode it."""
+def test_a_parameter_of_an_unsupported_type_crashes_no_node(table: Door, local_cluster: LocalCluster) -> None:
+    """A node must encode the parameter if the request has a key or is forwarded to another node."""
     statements = [Statement("SELECT $1::text", [{1: 2}])]
     with local_cluster.client() as client, client.transaction() as txn:
         for node in local_cluster.numbers:

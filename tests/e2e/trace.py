@@ -1,9 +1,9 @@
-"""What strace saw of nodes: which journal writes were synced when, and when an answer left for a client.
+"""Finds in strace's output when journal writes were synced, and when a reply was sent to a client.
 
 It reads the files of `strace -ff -ttt -T -yy -xx`, one per thread, so that no call is split over two lines. A call
-begins at its time stamp and has returned at that plus its duration, plus the delay that strace put before its return.
+returns after its start time plus its duration plus the delay that strace injected.
 
-*Left out*: calls that are not in `CALLS`; the tests fail if the store moves to others, since then nothing is found.
+Only `CALLS` are traced. If the store switches to other system calls, the tests find nothing and fail.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _TEXT = re.compile(r'"((?:\\x[0-9a-f]{2})*)"')
 
 
 class Call(NamedTuple):
-    """One system call. `target`: the file's path, or `TCP:[local->remote]`; times in seconds of the epoch."""
+    """Describes one system call. `target` is a path or `TCP:[local->remote]`, and times are Unix seconds."""
 
     name: str
     target: str
@@ -38,14 +38,14 @@ class Call(NamedTuple):
 
 
 def command(prefix: Path, sync_delay_us: int) -> list[str]:
-    """strace as a wrapper that leaves the program its process id; every fdatasync takes `sync_delay_us` longer."""
+    """Returns an strace prefix that keeps the program's pid and delays every fdatasync by `sync_delay_us`."""
     options = ["-D", "-f", "-ff", "-ttt", "-T", "-yy", "-xx", "-s", "65536", "--seccomp-bpf"]
     inject = ["-e", f"inject=fdatasync:delay_exit={sync_delay_us}"]
     return ["strace", *options, "-e", f"trace={','.join(CALLS)}", *inject, "-o", str(prefix)]
 
 
 def calls(prefix: Path, sync_delay_us: int) -> list[Call]:
-    """All calls of the threads of the process traced to `prefix` with that delay, by their beginning."""
+    """Returns the calls of all threads that were traced to `prefix`, ordered by start time."""
     found: list[Call] = []
     for path in prefix.parent.glob(f"{prefix.name}.*"):
         lines = path.read_text(errors="replace").splitlines()
@@ -65,7 +65,7 @@ def _call(line: str, delay: float) -> Call | None:
 
 
 def synced_at(of_node: Sequence[Call], mark: bytes) -> float | None:
-    """When the first journal write that holds `mark` was safe: a sync of that file, begun after it, had returned."""
+    """Returns when the first journal write that contains `mark` became durable through a later sync of its file."""
     write = next((call for call in of_node if _writes_journal(call) and mark in call.data), None)
     if write is None:
         return None
@@ -82,7 +82,7 @@ def _writes_journal(call: Call) -> bool:
 
 
 def sent_at(of_nodes: Iterable[Sequence[Call]], mark: bytes, ports: set[int]) -> float | None:
-    """When the first message that holds `mark` was given to the kernel for a client with one of these ports."""
+    """Returns when the first message that contains `mark` was sent to a client on one of these ports."""
     sends = [
         call.begun
         for of_node in of_nodes
@@ -98,7 +98,7 @@ def _remote_port(target: str) -> int:
 
 
 def own_ports() -> set[int]:
-    """The local ports of this process's TCP connections."""
+    """Returns the local ports of this process's TCP connections."""
     inodes = set()
     for link in Path("/proc/self/fd").iterdir():
         try:

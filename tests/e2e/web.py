@@ -1,4 +1,4 @@
-"""The web server on a cluster's home, as `up` starts it, and a client of its REST verbs."""
+"""Runs the web server on a cluster's home, as `up` does, and provides a REST client for it."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ PATIENCE_S = 30.0
 
 
 class RestError(Exception):
-    """An answer that is not the one hoped for, or none."""
+    """The response was unexpected or did not arrive."""
 
 
 class RestClient:
-    """One client of the REST verbs at `address`, on one connection; used by one thread."""
+    """Sends requests to `address` over one persistent connection. It is not thread-safe."""
 
     def __init__(self, address: str, token: str) -> None:
         self._address, self._token = address, token
         self._connection: http.client.HTTPConnection | None = None
 
     def send(self, method: str, path: str, body: Any = None) -> tuple[int, dict[str, str], Any]:
-        """(status, headers, JSON); RestError when the connection broke or the answer is no JSON."""
+        """Returns (status, headers, JSON). Raises RestError if the connection breaks or the body is not JSON."""
         if self._connection is None:
             self._connection = http.client.HTTPConnection(self._address, timeout=PATIENCE_S)
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
@@ -46,7 +46,8 @@ class RestClient:
             raise RestError(f"{method} {path}: {type(error).__name__}: {error}") from error
 
     def transact(self, statements: list[tuple[str, list[int]]], timeout_ms: int) -> tuple[str, str, str, int, str]:
-        """(answer, fate or "" to be asked for, transaction, commit_ts, why) in words of `proof`."""
+        """Returns (answer, fate, transaction, commit_ts, why) as `proof` names them. The fate is "" until it is asked
+        for."""
         listed = [{"sql": sql, "params": params, "expect_rows": 1} for sql, params in statements]
         try:
             status, headers, body = self.send("POST", PATH, {"statements": listed, "timeout_ms": timeout_ms})
@@ -63,7 +64,7 @@ class RestClient:
         return proof.REFUSED, "", named, 0, why
 
     def fate(self, transaction: str, fence: bool) -> str:
-        """The state of a transaction; RestError: ask again."""
+        """Returns the transaction's state. The caller retries after RestError."""
         method, path = ("POST", f"{PATH}/{transaction}/fence") if fence else ("GET", f"{PATH}/{transaction}")
         status, _, body = self.send(method, path)
         if status != 200:
@@ -77,7 +78,7 @@ class RestClient:
 
 
 class WebServer:
-    """The project's web server on the cluster's home; `settings` are environment variables."""
+    """Runs the web server on the cluster's home. `settings` are environment variables."""
 
     def __init__(self, cluster: LocalCluster, **settings: str) -> None:
         self.address = f"{HOST}:{free_ports(1)[0]}"
@@ -97,14 +98,14 @@ class WebServer:
         self._beat: subprocess.Popen[bytes] | None = None
 
     def manage(self, *arguments: str, timeout: float = 60) -> str:
-        """What `manage.py` prints, on this server's home."""
+        """Runs `manage.py` on this server's home and returns its output."""
         command = [sys.executable, str(ROOT / "manage.py"), *arguments]
         ended = subprocess.run(command, env=self._environment, capture_output=True, text=True, timeout=timeout)
         assert ended.returncode == 0, ended
         return ended.stdout
 
     def start(self, timeout: float = 30) -> None:
-        """Prepare Django's database, start the server and wait until it answers."""
+        """Prepares Django's database, starts the server and waits until it answers."""
         self.manage("prepare")
         with self.log.open("ab") as log:
             command = [*tied_to_us(), sys.executable, "-m", "txstore.web"]
@@ -116,7 +117,7 @@ class WebServer:
             time.sleep(0.1)
 
     def start_worker(self) -> None:
-        """The Celery worker, which carries out what operators order over REST and in the admin."""
+        """Starts the Celery worker, which executes the operations requested over REST and in the admin."""
         celery = ["-m", "celery", "--app", "txstore.celery", "worker", "--pool=threads", "--without-gossip"]
         with self.log.with_name("worker").open("ab") as log:
             command = [*tied_to_us(), sys.executable, *celery, "--without-mingle"]
@@ -129,7 +130,7 @@ class WebServer:
             self._beat = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
 
     def pids(self) -> list[int]:
-        """The server's process and its worker; none while it does not run."""
+        """Returns the pids of the server and its children, or none if it is not running."""
         if self._process is None or self._process.poll() is not None:
             return []
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text()

@@ -1,11 +1,11 @@
-"""The clients of the failover runs: a load on all shards, and probes of what the lost node led; each a thread.
+"""Runs the clients of the failover test as threads: a load on all shards, and probes of the victim's groups.
 
-A probe writes through the nodes that survive the round: one row of a shard that the victim leads, or a transfer of two
-shards, one of them that one, under a key whose home the victim leads. Other probes of that shard know all nodes, the
-lost one too: `keyed` ones write under a key, `bare` ones without.
+`shard` and `transfer` probes use only the surviving nodes. The first kind writes a row on a shard that the victim
+leads. The second writes that shard and another, with a key whose home the victim leads. `keyed` and `bare` probes write
+the same shard through all nodes, with and without a key.
 
-*Invariants*: nobody asks for the same write again: what has no answer is fenced, and asked for until its fate is told.
-So what every row must be is known to the last one, but for writes of which not even an id was heard (`unnamed`).
+*Invariant*: no write is repeated. An unanswered one is fenced until its fate is known. Every row's value is therefore
+known exactly, except for writes that never got an id (`unnamed`).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.e2e.observer import Collector
 
 LOAD, SHARD, TRANSFER, KEYED, BARE = "load", "shard", "transfer", "keyed", "bare"
 PROBES = {SHARD: 4, TRANSFER: 4, KEYED: 3, BARE: 3}
-ROWS = 8  # of each table and shard: few, so that what a lost node leaves locked is met
+ROWS = 8  # per table and shard; with so few, writers run into the lost node's locks
 START_BALANCE = 1_000_000_000
 TABLES = (
     "CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))",
@@ -37,8 +37,7 @@ TABLES = (
 
 
 class Aim(NamedTuple):
-    """What a round measures: a shard and a coordinator group that `victim` leads, and a shard that another one leads.
-    `round` 0: nothing yet."""
+    """`victim` leads `shard` and `coordinator`, and another node leads the shard `other`. Round 0 has no target."""
 
     round: int = 0
     victim: int = 0
@@ -48,7 +47,7 @@ class Aim(NamedTuple):
 
 
 class AimedBoard(Board):
-    """`rate`: writes a second of one client of the load; above 100,000 as many as it gets answered."""
+    """`rate` is the writes per second of one load client. Above 100,000 it is effectively unlimited."""
 
     def __init__(self, context: SpawnContext, workers: int, shards: int) -> None:
         super().__init__(context, 1, workers, shards)
@@ -67,8 +66,8 @@ class AimedBoard(Board):
 
 
 class Write(NamedTuple):
-    """One write that is over, of the client at `place`. `outcome` as in nodes.errors, `answered` without having to ask
-    for the fate; `id`: of its transaction; `changes`: (table, row, by how much) if it happened."""
+    """Records a finished write of the client at `place`. `outcome` is as in nodes.errors, and `answered` means that no
+    fence was needed. `changes` lists its effects as (table, row, amount)."""
 
     kind: str
     place: int
@@ -83,7 +82,7 @@ class Write(NamedTuple):
 
 @dataclass
 class Party(Crew):
-    """Which workers one process runs: `load` clients, and the probes if `probing`."""
+    """One process runs `load` clients, and also the probes if `probing` is set."""
 
     load: int = 0
     probing: bool = False
@@ -91,7 +90,7 @@ class Party(Crew):
 
 
 def rows_of(shards: int) -> dict[int, list[int]]:
-    """Shard -> the ids of its rows, in both tables."""
+    """Returns the row ids on each shard, which are the same in both tables."""
     found: dict[int, list[int]] = {shard: [] for shard in range(1, shards + 1)}
     row = 0
     while any(len(known) < ROWS for known in found.values()):
@@ -103,7 +102,7 @@ def rows_of(shards: int) -> dict[int, list[int]]:
 
 
 def create(cluster: Cluster, rows: dict[int, list[int]]) -> None:
-    """The tables with their rows."""
+    """Creates the tables and their rows."""
     every = sorted(row for known in rows.values() for row in known)
     for table in TABLES:
         cluster.execute(table)
@@ -112,7 +111,7 @@ def create(cluster: Cluster, rows: dict[int, list[int]]) -> None:
 
 
 class Writer(Worker):
-    """A client that writes; `through(lost)` is its cluster without that node."""
+    """Writes rows. `through(lost)` returns a client that avoids that node."""
 
     kind = LOAD
 
@@ -157,7 +156,7 @@ class Writer(Worker):
         self.board.tell("write", Write(self.kind, self.place, begun, ended, outcome, answered, id, changes, why))
 
     def _fate(self, cluster: Cluster, id: str) -> str:
-        """HAPPENED or DID_NOT_HAPPEN, for good; or a violation."""
+        """Fences the id until the outcome is final, or reports a violation."""
         deadline, why = time.monotonic() + RESOLVE_S, ""
         while time.monotonic() < deadline:
             try:
@@ -167,7 +166,7 @@ class Writer(Worker):
             if why in (COMMITTED, ABORTED):
                 return HAPPENED if why == COMMITTED else DID_NOT_HAPPEN
             time.sleep(0.1)
-        self.board.violation(f"the fate of {id} was not told within {RESOLVE_S} s: {why}")
+        self.board.violation(f"the fate of {id} was still unknown after {RESOLVE_S} s: {why}")
         return UNKNOWN
 
 
@@ -186,7 +185,7 @@ class Load(Writer):
 
 
 class Probe(Writer):
-    """Writes where the aim is: often while the board is eager, which is when the way back is measured."""
+    """Writes to the round's target. It does so rapidly while the board is eager, to measure the recovery time."""
 
     def __init__(self, party: Party, board: AimedBoard, place: int, kind: str) -> None:
         super().__init__(party, board, place)
@@ -207,7 +206,7 @@ class Probe(Writer):
             self.count_up(aim.victim if self.kind == SHARD else 0, aim.shard, key)
 
     def _key(self, coordinator: int) -> str:
-        """A new key whose home is that coordinator group."""
+        """Returns a new key whose home is that coordinator group."""
         while True:
             key = self.any_key()
             if ids.key_home(key.bytes, min(3, len(self.party.addresses))) == f"c{coordinator}":
@@ -215,7 +214,7 @@ class Probe(Writer):
 
 
 def run(party: Party, board: AimedBoard) -> None:
-    """The main function of a client process: until the board ends."""
+    """Runs a client process until the board ends."""
     kinds = [LOAD] * party.load
     if party.probing:
         kinds += [kind for kind, count in PROBES.items() for _ in range(count)]
@@ -229,15 +228,15 @@ def run(party: Party, board: AimedBoard) -> None:
 
 
 class Told(Collector):
-    """What the writers told: which writes were acknowledged when, and what every row must be."""
+    """Collects the writers' results: when writes were acknowledged, and the expected value of every row."""
 
     def __init__(self, board: AimedBoard) -> None:
         super().__init__(board)
         self.acknowledged: list[Write] = []  # of probes, since `forget`
-        self.sums: Counter[tuple[str, int]] = Counter()  # (table, row): changed by so much
-        self.unnamed: Counter[tuple[str, int]] = Counter()  # or by so much more
+        self.sums: Counter[tuple[str, int]] = Counter()  # the certain change of each (table, row)
+        self.unnamed: Counter[tuple[str, int]] = Counter()  # the possible additional change
         self.happened = 0  # writes of all kinds, since `forget`
-        self.refused: Counter[str] = Counter()  # kind and why, of what did not happen or had no answer
+        self.refused: Counter[str] = Counter()  # counts failed and unanswered writes by kind and reason
 
     def forget(self) -> None:
         self.acknowledged, self.happened = [], 0
@@ -255,20 +254,20 @@ class Told(Collector):
                 sums[table, row] += change
 
     def first(self, kind: str, since: float) -> Write | None:
-        """The write of this kind, begun after `since`, that was acknowledged first."""
+        """Returns the first acknowledged write of this kind that began after `since`."""
         after = [write for write in list(self.acknowledged) if write.kind == kind and write.begun >= since]
         return min(after, key=lambda write: write.ended, default=None)
 
     def slowest(self, kind: str, since: float) -> Write | None:
-        """Of each client's first such write the one that was acknowledged last; None while a client has none."""
+        """Returns the latest of the clients' first such writes, or None while a client has none."""
         first: dict[int, Write] = {}
-        for write in list(self.acknowledged):  # of one client in their order
+        for write in list(self.acknowledged):  # each client's writes are in order
             if write.kind == kind and write.begun >= since:
                 first.setdefault(write.place, write)
         return max(first.values(), key=lambda write: write.ended) if len(first) == PROBES[kind] else None
 
     def judge(self, table: str, values: dict[int, int], start: int) -> list[str]:
-        """What is not as it was told, in words. Only writes without a key stay unnamed, and those add."""
+        """Describes each row with an impossible value. Unnamed writes have no key, and can only increase a value."""
         wrong = []
         for row, value in values.items():
             told, extra = start + self.sums[table, row], self.unnamed[table, row]

@@ -1,1 +1,1 @@
-"""What schemathesis is told when it fuzzes the API from its own document; tests/e2e/test_fuzz.py runs it."""
+"""Configures schemathesis, with which tests/e2e/test_fuzz.py fuzzes the API from its OpenAPI document."""

@@ -1,7 +1,7 @@
-"""SQL that means something, and two places where a body fits the document and yet is rightly refused.
+"""Gives the fuzzer meaningful SQL, and accepts correct refusals of bodies that match the document.
 
-Most statements become one of STATEMENTS, over the table that the test made: so that requests get past the parser,
-write, and meet constraints.
+Most generated statements are replaced by one of STATEMENTS, so that requests pass the parser, write to the test's table
+and hit its constraints.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ STATEMENTS: list[tuple[str, list[Any] | dict[str, Any]]] = [
     ("CREATE TABLE made_by_chance (id INT PRIMARY KEY, t TEXT DEFAULT 'x', b BOOLEAN)", []),
     ("COMMIT", []),
 ]
-# Whose bodies have statements -> the shape of the body.
+# Maps each operation that takes statements to the schema of its body.
 WITH_STATEMENTS = {
     "POST /api/v1/transactions": "Transaction",
     "POST /api/v1/transactions/{id}/statements": "Statements",
 }
-# Why an order of nodes is refused.
+# A membership change may be refused with these messages.
 OF_NODES = ("for 3 replicas", "there is a node")
 
 
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def map_body(context: Any, body: Any) -> Any:
-    """What does not fit the document is meant so and stays as it is."""
+    """Replaces the statements of a valid body. Invalid bodies are intentional and stay unchanged."""
     shape = WITH_STATEMENTS.get(context.operation.label)
     if shape is None or not _validator(context.operation, shape).is_valid(body) or "statements" not in body:
         return body
@@ -61,7 +61,7 @@ def _validator(operation: Any, shape: str) -> Draft202012Validator:
 
 
 def _with_meaning(statement: Any) -> Any:
-    """Sooner or later each of STATEMENTS, with and without the row count that was there; or the statement as it is."""
+    """Returns one of STATEMENTS, sometimes with the generated row count, or else the generated statement."""
     at = zlib.crc32(repr(statement).encode(errors="backslashreplace"))
     if at % 3 == 0:
         return statement
@@ -72,7 +72,7 @@ def _with_meaning(statement: Any) -> Any:
 
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def filter_case(context: Any, case: Any) -> bool:
-    """A reply to a read has an empty id, which a link would put into a path. The nodes of the test shall stay."""
+    """Skips cases that would remove a node, or put the empty id of a read into a path."""
     if case.operation.label == "DELETE /api/v1/nodes/{node}" and (case.query or {}).get("fewer_replicas"):
         return False
     return all(value != "" for value in (case.path_parameters or {}).values())
@@ -80,10 +80,10 @@ def filter_case(context: Any, case: Any) -> bool:
 
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool:
-    """Keep it unless the body fits the document and was refused for what no document can say: what the SQL means, that
-    a key belongs to another request (the answer then has an SQLSTATE), which nodes there are, that an interactive
-    transaction takes no key, or that an integer is written without a point.
-    Who sends many wrong tokens is told to wait.
+    """Drops a failure if a valid body was refused for a reason that the document cannot express.
+
+    These reasons are the meaning of the SQL, a reused key (both have an SQLSTATE), the current nodes, a key for an
+    interactive transaction, and an integer with a decimal point. A 429 after many wrong tokens is fine too.
     """
     if failure.code == "ST401":
         return "got `429" not in failure.message

@@ -1,8 +1,8 @@
-"""`make harm`: 16 users and 16 strangers attack a cluster, and the others must not notice.
+"""Lets 16 users and 16 anonymous callers attack a cluster, and checks that other users do not notice (`make harm`).
 
-All attacks at once for a minute, from 32 attackers that each try all they can, are judged: the others' p99 is at most
-250 ms, none of them is refused, no group loses its leader, and nothing is left behind. `--each` plays one attack after
-the other, with a row for each, to find out which one hurts.
+All attacks run at once for a minute. The other users' p99 must stay within 250 ms and none of their requests may be
+refused. No group may lose its leader, and no locks or transactions may remain. `--each` runs one attack at a time, to
+find out which one hurts.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from tests.e2e.harm.others import Others
 from tests.e2e.harm.play import play
 
 QUIET_S = 5.0
-LEFT_MOST_S = 60.0  # an interactive transaction that nobody ends is open for 30 s
+LEFT_MOST_S = 60.0  # an abandoned interactive transaction stays open for 30 s
 
 
 def chosen(names: str) -> list[Attack]:
-    """The attacks of these names, parted by commas; all if none is named."""
+    """Returns the attacks with these comma-separated names, or all if there are none."""
     known, wanted = all_attacks(), list(filter(None, names.split(",")))
     if unknown := set(wanted) - set(known):
         raise SystemExit(f"There is no attack named {', '.join(sorted(unknown))}. There are: {', '.join(known)}.")
@@ -46,7 +46,7 @@ def run(directory: Path, attacks: Sequence[Attack], seconds: float, each: bool) 
 
 
 def on_one_cluster(directory: Path, left: list[Attack], seconds: float, each: bool) -> list[str]:
-    """Plays what is `left` and takes it from the list, until the store does not recover; returns the missed bars."""
+    """Runs and removes attacks from `left` until the store fails to recover. Returns the missed bars."""
     with prepared(directory) as ground, Others(ground.web.address, *ground.tokens["others"]) as others:
         before = ground.resources()
         seen = play(ground, others, "nobody attacks", [], QUIET_S)
@@ -64,7 +64,7 @@ def on_one_cluster(directory: Path, left: list[Attack], seconds: float, each: bo
 
 
 def closing(ground: Field) -> list[str]:
-    """Prints how long it took until nothing of the attackers was left; returns what still is."""
+    """Prints how long the attackers' locks and transactions remained, and returns those that still do."""
     begun = time.monotonic()
     while (left := ground.left()) and time.monotonic() < begun + LEFT_MOST_S:
         time.sleep(0.5)
@@ -77,9 +77,9 @@ def closing(ground: Field) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.harm", description=__doc__)
     parser.add_argument(
-        "--seconds", type=float, default=None, help="of attack: 60 if all are tried at once, else 5 each"
+        "--seconds", type=float, default=None, help="duration: 60 if all are tried at once, else 5 each"
     )
-    parser.add_argument("--only", default="", help="names of attacks, with commas between")
+    parser.add_argument("--only", default="", help="names of attacks, separated by commas")
     parser.add_argument("--each", action="store_true", help="one attack after the other")
     parser.add_argument("--directory", type=Path, default=None, help="where the clusters' data goes; a new one in /tmp")
     options = parser.parse_args()

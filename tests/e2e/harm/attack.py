@@ -1,10 +1,10 @@
-"""One known attack: its name, the rights it needs, and what it does.
+"""Registers each attack with its name and the rights that it needs.
 
-The modules of this folder that are named in `FAMILIES` hold the attacks. An attack is a function of an `Attacker` that
-tries once; the attacker calls it again until its time is over. The docstring's first line is what the table prints.
+The modules in `FAMILIES` define the attacks. An attack is a function that takes an `Attacker` and tries once; it is
+repeated until the time is up. The report prints the first line of its docstring.
 
-*Left out*: locking the rows that others use. Whoever may write may lock, so a writer who holds a row of a shared table
-delays whoever needs this row. Writers therefore lock only tables of their own and one that all attackers share.
+*Left out*: locking rows that other users need, which any writer may legitimately do. Attackers therefore lock only
+their own tables and one that they all share.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Try = Callable[["Attacker"], None]
 
 @dataclass(frozen=True)
 class Attack:
-    """`rights`: the least that the attacker needs; `hands`: how many connections of one attacker try at once."""
+    """`rights` are the least that the attacker needs. `hands` is its number of concurrent connections."""
 
     name: str
     rights: str
@@ -54,7 +54,7 @@ def attack(rights: str, hands: int = 2) -> Callable[[Try], Try]:
 
 
 def all_attacks() -> dict[str, Attack]:
-    """Every attack by its name, in the order of the families."""
+    """Returns every attack by name, in the order of the families."""
     for family in FAMILIES:
         import_module(f"tests.e2e.harm.{family}")
     return _attacks

@@ -1,7 +1,6 @@
-"""What an attack works with: whole requests that are given up soon, connections that are held, and a tally of answers.
+"""Gives attacks their tools: requests with short timeouts, held connections, and a tally of the answers.
 
-Each attacker connects to 127.0.0.1 alone. It does so from an address of its own (127.0.1.N), as callers on different
-machines do.
+Attackers connect only to 127.0.0.1. Each uses its own source address (127.0.1.N), like callers on different machines.
 """
 
 from __future__ import annotations
@@ -18,16 +17,14 @@ from typing import Any
 
 HOST = "127.0.0.1"
 TRANSACTIONS = "/api/v1/transactions"
-HELD = "held open"  # a connection counts once: as held, or as what the server did to it
+HELD = "held open"  # a connection counts either as held or under the server's reaction
 PATIENCE_S = 1.0  # after that an attacker hangs up
 
 
 @dataclass(frozen=True)
 class Orders:
-    """Ports of the web server and the nodes; the lanes run side by side, and the attacks of one lane in turn.
-
-    `starts_at`: a reading of the monotonic clock, which all processes of a machine share.
-    """
+    """`web` and `nodes` are ports. Lanes run in parallel, and the attacks in a lane run in turn. `starts_at` is a time
+    of the monotonic clock, which all processes on a machine share."""
 
     number: int
     rights: str
@@ -40,12 +37,12 @@ class Orders:
 
 
 class Attacker:
-    """One hand of an attacker: a kept connection, connections that are held open, and a tally of the answers."""
+    """Each thread (hand) of an attacker has a persistent connection, held connections, and a tally of answers."""
 
     def __init__(self, orders: Orders) -> None:
         self.orders = orders
         self.source = f"127.0.1.{orders.number + 1}"
-        self.table = f"mine{orders.number}"  # its own; only a writer has one
+        self.table = f"mine{orders.number}"  # only writers have such a table
         self.random = Random()
         self.told: Counter[str] = Counter()
         self.is_waiting = False  # for the answer to a request
@@ -95,22 +92,22 @@ class Attacker:
             self._connection = None
 
     def transact(self, *statements: str | tuple[str, list[Any]], patience: float = PATIENCE_S, **fields: Any) -> Any:
-        """One request with all these statements."""
+        """Sends all these statements in one request."""
         return self.ask("POST", TRANSACTIONS, {"statements": listed(statements), **fields}, patience)
 
     def begin(self, **fields: Any) -> str:
-        """The path of a new interactive transaction, "" if there is none."""
+        """Begins an interactive transaction and returns its path, or "" if that fails."""
         answer = self.ask("POST", TRANSACTIONS, {"mode": "interactive", **fields})
         return f"{TRANSACTIONS}/{answer['id']}" if isinstance(answer, dict) and answer.get("state") == "active" else ""
 
     def within(self, path: str, *statements: str | tuple[str, list[Any]], patience: float = PATIENCE_S) -> Any:
-        """Statements in an interactive transaction."""
+        """Runs statements in an interactive transaction."""
         return self.ask("POST", f"{path}/statements", {"statements": listed(statements)}, patience)
 
     # -- connections that are held
 
     def hold(self, port: int, first: bytes, most: int, drip: bytes = b"") -> None:
-        """Opens one more connection, sends `first` and keeps it; with `most` of them it only goes on dripping."""
+        """Opens and holds one more connection, and sends `first`. Once it has `most`, it sends `drip` on each."""
         if len(self.held) < most:
             self._open(port, first)
         else:
@@ -133,7 +130,7 @@ class Attacker:
         opened.setblocking(False)
 
     def _is_open(self, held: socket.socket, drip: bytes) -> bool:
-        """Notes what the server did to a connection; one that was answered is done with as well."""
+        """Records the server's reaction. A connection that got an answer also counts as closed."""
         try:
             if drip:
                 held.send(drip)
@@ -161,8 +158,8 @@ class Attacker:
             time.sleep(0.2)
             self.held.pop(0).close()
 
-    def let_go(self) -> None:
-        """Closes everything, without a word."""
+    def close_connections(self) -> None:
+        """Closes all connections abruptly."""
         for held in self.held:
             held.close()
         self.held.clear()
@@ -172,6 +169,6 @@ class Attacker:
 
 
 def listed(statements: tuple[str | tuple[str, list[Any]], ...]) -> list[dict[str, Any]]:
-    """Statements as JSON has them."""
+    """Converts statements to their JSON form."""
     pairs = (each if isinstance(each, tuple) else (each, []) for each in statements)
     return [{"sql": sql, "params": params} if params else {"sql": sql} for sql, params in pairs]

@@ -1,9 +1,8 @@
-"""The process of one attacker, which tries attacks until its time is over.
+"""Runs one attacker's process: `python -m tests.e2e.harm.attacking`.
 
-`python -m tests.e2e.harm.attacking` says that it is ready, reads an `Orders` as a line of JSON from its standard input,
-and prints what it was told. It abandons whatever is still open by ending. It runs at the lowest priority, because real
-attackers have their own machines: here they must not take the processor from the store, or from those whose waiting is
-measured.
+It prints that it is ready, reads its `Orders` as a line of JSON from standard input, attacks, and prints the answers
+that it got. Exiting abandons all open requests. It runs at the lowest priority, because real attackers have their own
+machines and take no CPU from the store or the measured users.
 
 *Invariants*: it stops by itself, and pauses after each try.
 """
@@ -28,11 +27,11 @@ def try_until(attacker: Attacker, attack: Attack, end: float) -> None:
     while time.monotonic() < end:
         attack.run(attacker)
         time.sleep(PAUSE_S)
-    attacker.let_go()
+    attacker.close_connections()
 
 
 def run_lane(orders: Orders, lane: list[str], tried: list[tuple[str, Attacker]]) -> None:
-    """The attacks of one lane in turn, each for an equal share of the time."""
+    """Runs the attacks of one lane in turn, each for an equal share of the time."""
     known = all_attacks()
     for place, name in enumerate(lane, 1):
         end = orders.starts_at + orders.seconds * place / len(lane)
@@ -46,7 +45,7 @@ def run_lane(orders: Orders, lane: list[str], tried: list[tuple[str, Attacker]])
 
 
 def tally(tried: list[tuple[str, Attacker]]) -> dict[str, Counter[str]]:
-    """By attack, what its hands were told; a request without an answer until now is abandoned."""
+    """Counts the answers by attack. Unanswered requests count as abandoned."""
     found: dict[str, Counter[str]] = {}
     for name, hand in tried:
         told = found.setdefault(name, Counter())
@@ -55,11 +54,11 @@ def tally(tried: list[tuple[str, Attacker]]) -> dict[str, Counter[str]]:
     return found
 
 
-broken = threading.Event()  # an attack failed by a fault of its own
+broken = threading.Event()  # an attack has raised an exception
 
 
 def note_fault(fault: threading.ExceptHookArgs) -> None:
-    """Prints the fault; the process ends with 1, for an attack that breaks off proves nothing."""
+    """Prints the exception and makes the process exit with 1, because a broken attack proves nothing."""
     broken.set()
     threading.__excepthook__(fault)
 

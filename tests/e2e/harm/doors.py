@@ -1,4 +1,4 @@
-"""Strangers that knock at the web server's doors: tokens, passwords, and the pages that need neither."""
+"""Anonymous callers attack the web server with wrong tokens, wrong passwords and requests for public pages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FORM = "application/x-www-form-urlencoded"
 
 @attack(STRANGER)
 def wrong_tokens(me: Attacker) -> None:
-    """Asks with another wrong token each time."""
+    """Sends a different wrong token each time."""
     token = me.random.randbytes(32).hex()
     me.ask("POST", TRANSACTIONS, {"statements": [{"sql": "SELECT 1"}]}, Authorization=f"Bearer {token}")
 

@@ -1,7 +1,6 @@
-"""A cluster with its web server, the attackers' users and the others', and the tables that they use.
+"""Sets up a cluster with its web server, the users, and their tables.
 
-`goods` may be read by all attackers, `arena` is written by all attackers, and `mineN` belongs to the writer N. Only the
-others use `accounts`.
+All attackers may read `goods` and write `arena`, and `mineN` belongs to writer N. Only the other users use `accounts`.
 """
 
 from __future__ import annotations
@@ -40,15 +39,13 @@ print(json.dumps({{
 
 @dataclass(frozen=True)
 class Resources:
-    """What a process has: memory in MB, open descriptors, threads."""
-
     memory_mb: float
     descriptors: int
     threads: int
 
 
 class Field:
-    """Everything that an attack needs, ready for use; `tokens` of the users by their rights."""
+    """Holds everything that an attack needs. `tokens` lists the users' tokens by their rights."""
 
     def __init__(self, cluster: LocalCluster, web: WebServer) -> None:
         self.cluster, self.web = cluster, web
@@ -67,7 +64,7 @@ class Field:
             self._insert(f"{table} (id, v)", [f"({n}, 0)" for n in range(MINE)])
 
     def writable(self) -> list[str]:
-        """Tables that attackers write."""
+        """Returns the tables that attackers write."""
         return ["arena", *(f"mine{number}" for number in range(READERS, READERS + WRITERS))]
 
     def _make(self, definition: str) -> None:
@@ -83,7 +80,7 @@ class Field:
     # -- what an attack may have changed
 
     def leaders(self) -> dict[str, tuple[int, Any]]:
-        """Epoch and leader of each group; both stay while nobody is lost."""
+        """Returns each group's epoch and leader, which only an election changes."""
         return {group["group"]: (group["epoch"], group["leader"]) for group in self._cluster()["groups"]}
 
     def _cluster(self) -> dict[str, Any]:
@@ -93,13 +90,13 @@ class Field:
         return body
 
     def resources(self) -> dict[str, Resources]:
-        """Of each node with its helpers, and of the web server with its worker."""
+        """Measures each node with its helpers, and the web server with its worker."""
         pids = {node: self.cluster.processes[node].pid for node in self.cluster.numbers}
         nodes = {f"n{node}": [pid, *descendants(pid)] for node, pid in pids.items()}
         return {name: resources(pids) for name, pids in {**nodes, "web": self.web.pids()}.items()}
 
     def left(self) -> list[str]:
-        """What attackers have left behind: open transactions, and locks on their tables. The others may be at work."""
+        """Describes the attackers' remaining transactions and locks. The other users may still be working."""
         live = self._cluster()["requests"]["live"]
         words = [f"{live} transactions under way"] if live > len(self.tokens["others"]) else []
         for table in self.writable():
@@ -109,12 +106,12 @@ class Field:
         return words
 
     def money(self) -> int:
-        """The sum of all accounts beyond what they began with: 0 unless a transfer was done by half."""
+        """Returns the change of the total balance, which is 0 unless a transfer was only half done."""
         return int(self.door.rows("SELECT sum(balance) FROM accounts")[0][0]) - ACCOUNTS * START
 
 
 def resources(pids: list[int]) -> Resources:
-    """The sum over these processes; one that has ended has nothing."""
+    """Sums the resources of those processes that still run."""
     memory, descriptors, threads = 0.0, 0, 0
     for pid in pids:
         with contextlib.suppress(OSError):
@@ -126,7 +123,7 @@ def resources(pids: list[int]) -> Resources:
 
 @contextlib.contextmanager
 def prepared(directory: Path, **constants: int) -> Iterator[Field]:
-    """A field on a fresh cluster below `directory`, with other `constants` than the defaults."""
+    """Yields a Field on a new cluster in `directory`. `constants` override the defaults."""
     cluster = LocalCluster(directory, constants=constants)
     web = WebServer(cluster)
     try:

@@ -1,4 +1,4 @@
-"""Strangers that begin what they never end, on many connections of the web server."""
+"""Anonymous callers open many connections to the web server and never finish their requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ MOST = 25  # connections of one attacker
 
 
 def half(method: str, path: str, kind: str = "application/x-www-form-urlencoded") -> bytes:
-    """A request of whose 1,000 bytes two are sent."""
+    """Returns a request that announces a body of 1,000 bytes and contains two."""
     cookie = f"Cookie: csrftoken={'a' * 32}\r\n"
     return (
         f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n{cookie}Content-Type: {kind}\r\nContent-Length: 1000\r\n\r\nx="
@@ -43,7 +43,7 @@ def slow_health_bodies(me: Attacker) -> None:
 
 @attack(STRANGER, hands=1)
 def chunks_without_end(me: Attacker) -> None:
-    """Sends a body in chunks of one byte that has no end."""
+    """Sends an endless body in chunks of one byte."""
     first = half("POST", "/admin/login/").partition(b"Content-Length")[0] + b"Transfer-Encoding: chunked\r\n\r\n"
     me.hold(me.orders.web, first, MOST, b"1\r\na\r\n")
 

@@ -1,4 +1,4 @@
-"""Writers that lock, wait and leave. Locks are on tables of their own, and on `arena`, which all attackers share."""
+"""Writers take locks, wait and disconnect. They use their own tables and `arena`, which all attackers share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.e2e.harm.attacker import TRANSACTIONS, Attacker
 
 @attack(WRITER)
 def abandoned_waiters(me: Attacker) -> None:
-    """Holds a row and has twenty requests wait for it, whose callers hang up at once."""
+    """Locks a row, and sends twenty requests for it that disconnect at once."""
     holder = me.begin()
     if not holder:
         return
@@ -42,7 +42,7 @@ def hot_rows(me: Attacker) -> None:
 
 @attack(WRITER)
 def forged_ages(me: Attacker) -> None:
-    """Claims to be older than everybody, in order to end whoever holds a lock."""
+    """Forges an old age in order to wound the holders of locks."""
     length = me.random.choice([ids.AGE_BYTES, me.random.randrange(1, 33)])
     if forged := me.begin(age=me.random.choice(["00" * length, me.random.randbytes(length).hex()])):
         me.within(forged, f"UPDATE arena SET v = v + 1 WHERE id = {me.random.randrange(1, 50)}")
@@ -67,7 +67,7 @@ def whole_tables_for_update(me: Attacker) -> None:
 
 @attack(WRITER)
 def savepoints(me: Attacker) -> None:
-    """Sets savepoints by the hundred and goes back to the first."""
+    """Sets a hundred savepoints and rolls back to the first."""
     if path := me.begin():
         for number in range(100):
             me.ask("POST", f"{path}/savepoints", {"name": f"s{number}"})

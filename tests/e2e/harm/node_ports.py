@@ -1,4 +1,4 @@
-"""Strangers at the ports of the nodes, which answer only those that prove the cluster's secret."""
+"""Anonymous callers attack the nodes' ports, which only serve clients that prove the cluster's secret."""
 
 from __future__ import annotations
 

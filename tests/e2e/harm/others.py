@@ -1,8 +1,8 @@
-"""The other users, who must not notice an attack: one reads single rows, one transfers between two accounts.
+"""Runs two ordinary users, who must not notice an attack. One reads single rows, and the other transfers money.
 
-Each asks every `EVERY_S` on a kept connection. A request that takes longer than that holds up the ones that were due
-meanwhile. They are counted as if each had been sent in its time; otherwise a stall of ten seconds would be one slow
-request among hundreds of fast ones.
+Each sends a request every `EVERY_S` on a persistent connection. Requests that a slow one delays are counted from the
+time at which they were due. Otherwise a stall of ten seconds would be one slow sample among hundreds of fast ones
+(coordinated omission).
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from tests.e2e.web import RestClient, RestError
 
 ACCOUNTS, START = 100, 1_000_000
 EVERY_S = 0.05
-CALM_S, CALM_MOST_S = 2.0, 1.0  # everything is as before when nobody waited longer for so long
+CALM_S, CALM_MOST_S = 2.0, 1.0  # the store has recovered after CALM_S without a request slower than CALM_MOST_S
 READ, TRANSFER = "read", "transfer"
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One request: when it was due, how long it took, and why it was refused ("" if it was not)."""
+    """Records when a request was due, how long it took, and why it was refused ("" if it was not)."""
 
     kind: str
     at: float
@@ -33,7 +33,7 @@ class Sample:
 
 @dataclass
 class Figures:
-    """What the others met: times in milliseconds, and the words of each refusal."""
+    """Holds the users' latencies in milliseconds, and the message of each refusal."""
 
     count: int = 0
     p50: float = 0.0
@@ -43,7 +43,7 @@ class Figures:
 
 
 def figures(samples: list[Sample]) -> Figures:
-    """Percentiles over all samples, those of refused requests included."""
+    """Computes percentiles over all samples, including refused requests."""
     if not samples:
         return Figures()
     times = sorted(1000 * sample.took for sample in samples)
@@ -52,13 +52,13 @@ def figures(samples: list[Sample]) -> Figures:
 
 
 def due(kind: str, at: float, took: float, refused: str) -> list[Sample]:
-    """The request, and those that should have been sent while it was under way."""
+    """Returns samples for this request and for those that became due while it ran."""
     missed = range(1, int(took / EVERY_S) + 1)
     return [Sample(kind, at, took, refused), *(Sample(kind, at + n * EVERY_S, took - n * EVERY_S) for n in missed)]
 
 
 class Others:
-    """Two users at work until the block ends."""
+    """Runs both users until the block ends."""
 
     def __init__(self, address: str, reader: str, writer: str) -> None:
         self._samples: list[Sample] = []
@@ -91,13 +91,13 @@ class Others:
         client.close()
 
     def between(self, since: float, until: float, kind: str = "") -> list[Sample]:
-        """The samples that were due then. Waits for the answer to whatever was under way."""
+        """Returns the samples that were due in this period, after waiting for its running requests."""
         while any(at < until for at in list(self._under_way.values())):
             time.sleep(0.01)
         return [each for each in list(self._samples) if since <= each.at < until and kind in ("", each.kind)]
 
     def wait_calm(self, most_s: float) -> float | None:
-        """Seconds until everybody was answered as before; None if that takes longer than `most_s`."""
+        """Returns the seconds until the store has recovered, or None after `most_s`."""
         begun = time.monotonic()
         while (now := time.monotonic()) < begun + most_s + CALM_S:
             late = [at for at in list(self._under_way.values()) if at < now - CALM_MOST_S]
@@ -114,7 +114,7 @@ class Others:
 
 
 def ask(client: RestClient, kind: str, random: Random) -> str:
-    """One request of this kind; returns why it was refused, or ""."""
+    """Sends one request of this kind. Returns why it was refused, or ""."""
     source, target = random.sample(range(1, ACCOUNTS + 1), 2)
     read = [statement("SELECT balance FROM accounts WHERE id = $1", [source], 1)]
     steps = read if kind == READ else [statement(*step) for step in transfer(source, target, 1)]

@@ -1,4 +1,4 @@
-"""Readers whose statements are slow to plan or large to keep. Each request is within all documented bounds."""
+"""Readers send statements that are slow to plan or large to cache. Each request is within all documented limits."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ SLOW_S = 5.0
 
 
 def sorted_by_much(start: int, items: int = 900) -> str:
-    """A text that selects and sorts by hundreds of expressions."""
+    """Returns a statement that selects and sorts by hundreds of expressions."""
     terms = ",".join([f"{start}+1", *(f"{number}+1" for number in range(items))])
     return f"SELECT {terms} ORDER BY {terms}"
 
 
 def long_list(start: int, values: int = 4_900) -> str:
-    """A text with a long IN list; each start makes another plan."""
+    """Returns a statement with a long IN list. Each `start` needs a new plan."""
     return f"SELECT label FROM goods WHERE id = {start} OR kind IN ({','.join(map(str, range(start, start + values)))})"
 
 
 def fresh(me: Attacker) -> int:
-    """A number that makes a text a new one."""
+    """Returns a random number, with which a statement misses the plan cache."""
     return me.random.randrange(10**6, 10**8)
 
 
@@ -32,7 +32,7 @@ def order_by_much(me: Attacker) -> None:
 
 @attack(READER)
 def long_lists(me: Attacker) -> None:
-    """Sends ever new texts with 4,900 values in an IN list, whose plans the nodes keep."""
+    """Sends different statements with 4,900 values in an IN list, whose plans the nodes cache."""
     me.transact(long_list(fresh(me)))
 
 
@@ -63,7 +63,7 @@ def many_texts(me: Attacker) -> None:
 
 @attack(READER)
 def long_chains(me: Attacker) -> None:
-    """Chains 2,000 conditions by AND and OR over all rows."""
+    """Chains 1,400 conditions with AND and OR over all rows."""
     terms = " OR ".join(f"kind + {number} = {fresh(me)} AND id <> {number}" for number in range(700))
     me.transact(f"SELECT count(*) FROM goods WHERE {terms}", patience=SLOW_S)
 

@@ -1,4 +1,4 @@
-"""A round: attackers at work for some seconds, and what the others met meanwhile and afterwards."""
+"""Plays one round of attacks, and measures what the other users experience during and after it."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ BACK_MOST_S = 30.0
 
 @dataclass
 class Round:
-    """`told`: by attack, what attackers were told and how often. `back_s`: seconds after the attack until the others
-    were answered as before; None if that took longer than `BACK_MOST_S`."""
+    """`told` counts the attackers' answers by attack. `back_s` is the recovery time after the attack, or None if it
+    exceeded `BACK_MOST_S`."""
 
     name: str
     told: dict[str, Counter[str]] = field(default_factory=dict)
@@ -34,7 +34,7 @@ class Round:
     back_s: float | None = None
 
     def missed(self, judge_times: bool = True) -> list[str]:
-        """The bars that this round missed, in words."""
+        """Returns a message for each missed bar."""
         words = []
         for kind, met in self.met.items():
             if not met.count:
@@ -51,7 +51,7 @@ class Round:
 
 
 def lanes_of(number: int, rights: str, attacks: Sequence[Attack]) -> list[list[str]]:
-    """The attacks that fit the rights, in lanes. Each attacker begins elsewhere, so that at all times all are tried."""
+    """Splits the fitting attacks into lanes. Attackers start at different points, so that all attacks always run."""
     fitting = [attack.name for attack in attacks if attack.is_for(rights)]
     start = number * len(fitting) // STRANGERS
     turned = fitting[start:] + fitting[:start]
@@ -59,7 +59,7 @@ def lanes_of(number: int, rights: str, attacks: Sequence[Attack]) -> list[list[s
 
 
 class Attackers:
-    """The processes of all attackers that have something to do, ready to begin."""
+    """Starts a process for each attacker that has work, and waits until all are ready."""
 
     def __init__(self, ground: Field, attacks: Sequence[Attack]) -> None:
         self._orders = [orders for orders in all_orders(ground, attacks) if orders.lanes]
@@ -73,7 +73,7 @@ class Attackers:
             assert process.stdout.readline().strip() == READY
 
     def attack(self, seconds: float) -> dict[str, Counter[str]]:
-        """Let them try for so long; returns what they were told."""
+        """Lets them attack for `seconds`, and returns the answers that they got."""
         starts_at = time.monotonic() + 0.2
         for process, orders in zip(self._processes, self._orders, strict=True):
             assert process.stdin is not None
@@ -91,7 +91,7 @@ class Attackers:
 
 
 def all_orders(ground: Field, attacks: Sequence[Attack]) -> list[Orders]:
-    """Of 8 readers, 8 writers and 16 strangers."""
+    """Returns the orders for 8 readers, 8 writers and 16 anonymous callers."""
     tokens = ground.tokens
     who = [(READER, token) for token in tokens[READER]] + [(WRITER, token) for token in tokens[WRITER]]
     who += [(STRANGER, "")] * STRANGERS
@@ -105,7 +105,7 @@ def all_orders(ground: Field, attacks: Sequence[Attack]) -> list[Orders]:
 
 
 def play(ground: Field, others: Others, name: str, attacks: Sequence[Attack], seconds: float) -> Round:
-    """One round of these attacks, all at once."""
+    """Runs these attacks at once for one round."""
     attackers = Attackers(ground, attacks)
     leaders = ground.leaders()
     since = time.monotonic()

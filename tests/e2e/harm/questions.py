@@ -1,4 +1,4 @@
-"""Readers that ask about the store itself: each question goes to all nodes."""
+"""Readers request reports about the store itself, each of which involves all nodes."""
 
 from __future__ import annotations
 

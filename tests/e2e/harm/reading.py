@@ -1,4 +1,4 @@
-"""Readers whose statements cost much for each row, look at every row, or give a large answer; and who hang up."""
+"""Readers send costly expressions, full scans and queries with large results, and disconnect early."""
 
 from __future__ import annotations
 
@@ -73,13 +73,13 @@ def slow_readers(me: Attacker) -> None:
 
 @attack(READER)
 def reads_of_the_past(me: Attacker) -> None:
-    """Sums all rows as they were at ever another moment."""
+    """Sums all rows as of a different past moment each time."""
     me.transact("SELECT sum(kind) FROM goods", as_of=f"-{me.random.randrange(1, 3_000)}ms")
 
 
 @attack(READER)
 def stale_reads(me: Attacker) -> None:
-    """Reads all rows from the nearest replicas, as old as they may be."""
+    """Reads all rows from the local replicas, with a random staleness."""
     me.transact("SELECT count(DISTINCT label) FROM goods", max_staleness_ms=me.random.randrange(1, 5_000))
 
 

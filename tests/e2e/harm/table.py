@@ -1,4 +1,4 @@
-"""What `make harm` prints."""
+"""Formats the report of `make harm`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HEADER = (
 
 
 def met_line(seen: Round) -> str:
-    """What the others met in a seen."""
+    """Formats what the other users experienced in a round."""
     refused = sum(len(met.refused) for met in seen.met.values())
     back, lost = ("never", "not known") if seen.back_s is None else (f"{seen.back_s:.1f} s", str(len(seen.lost)))
     times = "".join(f"  {times_of(seen.met[kind]):>24}" for kind in (READ, TRANSFER))
@@ -30,7 +30,7 @@ def times_of(met: Figures) -> str:
 
 
 def told_words(told: Counter[str]) -> str:
-    """The most frequent answers."""
+    """Formats the most frequent answers."""
     return ", ".join(f"{words}: {count}" for words, count in told.most_common(TOLD_MOST) if count)
 
 
@@ -39,20 +39,20 @@ def attack_line(attack: Attack, told: Counter[str]) -> str:
 
 
 def each_lines(attack: Attack, seen: Round) -> str:
-    """An attack that was alone, with what the others met and what the attackers were told."""
+    """Formats an attack that ran alone, with its effect on other users and the answers that it got."""
     told = seen.told.get(attack.name, Counter())
-    return f"{attack_line(attack, told)}{met_line(seen)}\n    {attack.says} Told: {told_words(told)}"
+    return f"{attack_line(attack, told)}{met_line(seen)}\n    {attack.says} Answers: {told_words(told)}"
 
 
 def together_lines(attacks: Sequence[Attack], seen: Round) -> str:
-    """All attacks at once: a line of each, and one of what the others met."""
+    """Formats a line for each attack, and one for their combined effect on other users."""
     tallies = ((attack, seen.told.get(attack.name, Counter())) for attack in attacks)
     lines = [f"{attack_line(attack, told)}  {told_words(told)}" for attack, told in tallies]
     return "\n".join([*lines, HEADER, f"{seen.name:42}{met_line(seen)}"])
 
 
 def resource_lines(before: dict[str, Resources], after: dict[str, Resources]) -> str:
-    """Memory, descriptors and threads of each process, before and after."""
+    """Formats each process's memory, descriptors and threads, before and after."""
     return "\n".join(
         f"{name:5} memory {old.memory_mb:.0f} -> {after[name].memory_mb:.0f} MB, descriptors {old.descriptors} -> "
         f"{after[name].descriptors}, threads {old.threads} -> {after[name].threads}"

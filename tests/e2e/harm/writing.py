@@ -1,4 +1,4 @@
-"""Writers that make the store write much, or compute much for what they write; all in tables of their own."""
+"""Writers send large or costly writes to their own tables."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def long_values(me: Attacker) -> None:
 
 @attack(WRITER)
 def keys_by_the_thousand(me: Attacker) -> None:
-    """Writes under ever new idempotency keys, which the store keeps for an hour."""
+    """Writes with a new idempotency key each time, which the store keeps for an hour."""
     body = {"statements": listed((f"UPDATE {me.table} SET v = v + 1 WHERE id = {me.random.randrange(1_000)}",))}
     me.ask("POST", TRANSACTIONS, body, Idempotency_Key=str(uuid.uuid4()))
 
