@@ -122,6 +122,8 @@ def _has_keywords(module: Path) -> bool:
 
 def _with_constants(source: str) -> str:
     """Marks module-level assignments as Final, so that mypyc avoids a dictionary lookup for them."""
+    if "from __future__" not in source:  # the import of Final goes on that line, so that line numbers stay
+        return source
     lines = source.splitlines()
     for node in ast.parse(source).body:
         at = node.lineno - 1
