@@ -48,7 +48,11 @@ class Reads:
     ) -> tuple[int, Rows]:
         """Returns a timestamp and the rows at that timestamp. Raises StalePlan or a StoreError."""
         done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
-        self.begin(parts, deadline, as_of, lambda *end: done.resolve(end), done.stops.append, wanted, user)
+
+        def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+            done.resolve((ts, rows, error, stale))
+
+        self.begin(parts, deadline, as_of, ended, done.stops.append, wanted, user)
         ts, rows, error, stale = await done
         if stale >= 0:
             raise StalePlan(stale)
