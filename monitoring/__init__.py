@@ -1,1 +1,1 @@
-"""The watch: what the cluster does, shown and judged, through the client alone."""
+"""Shows and checks the cluster's state, using only its client (docs/architecture/13-monitoring.md)."""

@@ -1,4 +1,4 @@
-"""The watch in the admin: what it found, to read; how often each check runs and its thresholds, to change."""
+"""Adds read-only lists of check results to the admin, and forms for each check's interval and thresholds."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LINE = (
 
 
 def moment(name: str) -> Callable[[Any], str]:
-    """A column with the time in field `name`, to the second: Django's own form stops at the minute."""
+    """Returns a column that shows the time in field `name` with seconds, which Django's default omits."""
 
     @display(description=name.replace("_", " "), ordering=name)
     def column(row: Any) -> str:
@@ -45,7 +45,7 @@ def moment(name: str) -> Callable[[Any], str]:
 
 
 def coloured(name: str) -> Callable[[Any], str]:
-    """A column with the state in field `name`."""
+    """Returns a column that shows the state in field `name` as a coloured label."""
 
     @display(description=name, ordering=name, label=COLOURS)
     def column(row: Any) -> str:
@@ -55,7 +55,7 @@ def coloured(name: str) -> Callable[[Any], str]:
 
 
 class ReadOnlyAdmin(GuardedAdmin):
-    """What happened can be looked at, not changed. Times are UTC."""
+    """Shows records without allowing changes. Times are UTC."""
 
     def has_add_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return False
@@ -68,7 +68,7 @@ class ReadOnlyAdmin(GuardedAdmin):
 
 
 class UnderVerdict(GuardedAdmin):
-    """A list below the verdict on health, which the cluster page shows as well."""
+    """Shows the health verdict above a list, as on the cluster page."""
 
     list_before_template = "monitoring/_above_list.html"
 
@@ -81,7 +81,7 @@ class UnderVerdict(GuardedAdmin):
 
 
 class CheckFilter(admin.SimpleListFilter):
-    """By check, without asking the table which there are."""
+    """Filters by check, without scanning the table for the choices."""
 
     title = "check"
     parameter_name = "check_name"
@@ -101,7 +101,7 @@ class CheckResultAdmin(UnderVerdict, ReadOnlyAdmin):
 
 
 class StateFilter(admin.SimpleListFilter):
-    """By the state that the verdict gives, which is not always the one that was recorded last."""
+    """Filters by the state in the current verdict, which may differ from the recorded one."""
 
     title = "state"
     parameter_name = "state"
@@ -117,7 +117,7 @@ class StateFilter(admin.SimpleListFilter):
 
 
 class JudgedList(ChangeList):
-    """Its rows show what the verdict says now."""
+    """Shows each row with its state in the current verdict."""
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
@@ -126,7 +126,7 @@ class JudgedList(ChangeList):
 
 
 def as_judged(row: Standing, found: Verdict) -> Standing:
-    """What was recorded may be too old by now, or wrong."""
+    """Overrides the row with the current verdict, because the record may be outdated."""
     for finding in found.checks[row.check_name].findings if row.check_name in found.checks else ():
         if finding.subject == row.subject:
             row.state, row.since, row.words = finding.state, finding.since, finding.words
@@ -162,7 +162,7 @@ class FlipAdmin(UnderVerdict, ReadOnlyAdmin):
 
 
 class WorkloadFilter(admin.SimpleListFilter):
-    """By workload, without asking the table which there are."""
+    """Filters by workload, without scanning the table for the choices."""
 
     title = "workload"
     parameter_name = "workload"
@@ -189,7 +189,7 @@ class SelfCheckAdmin(ReadOnlyAdmin):
 
     @display(description="anomalies")
     def cycles(self, row: SelfCheck) -> str:
-        """Line by line, as they are told; what is too long for the window goes on below its own beginning."""
+        """Keeps the report's lines and indentation, and wraps long lines with a hanging indent."""
         if not row.anomalies:
             return "-"
         lines = ((len(line) - len(line.lstrip(" ")), line.lstrip(" ")) for line in row.anomalies.split("\n"))
@@ -200,11 +200,11 @@ class SelfCheckAdmin(ReadOnlyAdmin):
 
 
 class TaskSelectWidget(UnfoldAdminSelectWidget, beat.TaskSelectWidget):
-    """The list of tasks in the theme's looks."""
+    """Shows the list of tasks in the theme's style."""
 
 
 class PeriodicTaskForm(beat.PeriodicTaskForm):
-    """A check's arguments are refused before they are saved, not by its next run."""
+    """Validates a check's arguments when they are saved, instead of at its next run."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -229,16 +229,16 @@ def _refuse_arguments(args: str, kwargs: str) -> None:
     try:
         check_named(listed[0], thresholds)
     except ValueError as error:
-        raise forms.ValidationError(f"The check cannot run so: {error}.") from error
+        raise forms.ValidationError(f"The check cannot run with these settings: {error}.") from error
 
 
 def _refuse_wishes(args: str, kwargs: str) -> None:
     try:
         if json.loads(args):
-            raise ValueError('a self-check has keyword arguments alone, like {"seconds": 10, "clients": 3}')
+            raise ValueError('a self-check takes only keyword arguments, like {"seconds": 10, "clients": 3}')
         Wishes(**json.loads(kwargs))
     except (TypeError, ValueError) as error:
-        raise forms.ValidationError(f"The self-check cannot run so: {error}.") from error
+        raise forms.ValidationError(f"The self-check cannot run with these settings: {error}.") from error
 
 
 for model in (PeriodicTask, IntervalSchedule, CrontabSchedule, SolarSchedule, ClockedSchedule):
@@ -247,10 +247,10 @@ for model in (PeriodicTask, IntervalSchedule, CrontabSchedule, SolarSchedule, Cl
 
 @admin.register(PeriodicTask)
 class PeriodicTaskAdmin(UnderVerdict, beat.PeriodicTaskAdmin, GuardedAdmin):
-    """What is changed often stands first."""
+    """Puts the fields that change most often first."""
 
     form = PeriodicTaskForm
-    change_form_template = None  # beat's own has a script inside the page, which browsers are told not to run
+    change_form_template = None  # beat's own template has an inline script, which our policy blocks
     list_display = ("name", "enabled", "scheduler", "kwargs")
     list_filter = ("enabled", "task")
     date_hierarchy = None

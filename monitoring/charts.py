@@ -1,6 +1,6 @@
-"""From samples to what is drawn: numbers and places, no markup. Pure functions.
+"""Computes the numbers and positions of charts, with pure functions and without markup.
 
-*Invariant*: places are percentages of the width, as text, so that a template writes them as they are.
+Positions are percentages of the width. They are strings, so that templates print them unchanged.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ RATE_SECONDS = 10
 SHOWN_SECONDS = 120
 TICKS = 4
 
-# What a lane is doing from one step on until its next: the colours of the timeline.
+# A phase is what a lane does between two steps. Each has its own colour in the timeline.
 RUN, LOCK, LOG, WAIT, DECIDE = "run", "lock", "log", "wait", "decide"
 PHASES = {
     RUN: "runs the statements",
@@ -38,7 +38,7 @@ _PHASE_FROM = {
 
 
 def columns(per_second: list[list[int]]) -> list[list[int]]:
-    """[seconds, committed, read, aborted], each a list, of the last SHOWN_SECONDS, without gaps."""
+    """Returns the lists [seconds, committed, read, aborted] for the last SHOWN_SECONDS, without gaps."""
     if not per_second:
         return [[], [], [], []]
     known = {entry[0]: entry[1:] for entry in per_second}
@@ -49,14 +49,14 @@ def columns(per_second: list[list[int]]) -> list[list[int]]:
 
 
 def rates(per_second: list[list[int]]) -> tuple[float, float, float]:
-    """Committed, read and aborted in a second, on average over the last RATE_SECONDS."""
+    """Returns the average commits, reads and aborts per second over the last RATE_SECONDS."""
     _, *counted = columns(per_second)
     committed, read, aborted = (sum(counts[-RATE_SECONDS:]) / RATE_SECONDS for counts in counted)
     return committed, read, aborted
 
 
 def duration_text(us: int) -> str:
-    """`380 µs`, `4.2 ms`, `1.3 s`, `4 min`."""
+    """Formats a duration like `380 µs`, `4.2 ms`, `1.3 s` or `4 min`."""
     if us < 1_000:
         return f"{us} µs"
     if us < 100_000:
@@ -67,7 +67,7 @@ def duration_text(us: int) -> str:
 
 
 def age_text(ms: int) -> str:
-    """`0.4 s`, `14 s`, `3 min`, `5 h`, `2 days`."""
+    """Formats an age like `0.4 s`, `14 s`, `3 min`, `5 h` or `2 days`."""
     seconds = max(0, ms) / 1_000
     if seconds < 2:
         return f"{seconds:.1f} s"
@@ -78,21 +78,21 @@ def age_text(ms: int) -> str:
 
 
 def bytes_text(size: int) -> str:
-    """`512 MiB`, `14.2 GiB`."""
+    """Formats a size like `512 MiB` or `14.2 GiB`."""
     return f"{size / (1 << 30):.1f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.0f} MiB"
 
 
 def place_name(node: int) -> str:
-    """The node that took a step is called so; a program that took one has no name here."""
+    """Returns the name of the node that took a step, or "" for a program's step."""
     return node_name(node) if node else ""
 
 
 def timeline(steps: list[Step]) -> dict[str, Any]:
-    """Lanes with their points and the spans between them, all on one axis; {} without steps.
+    """Returns lanes with their points and spans on a common axis, or {} if there are no steps.
 
-    A lane is a group on a node, the gateway, or a database of a program; lanes stand in the order of their first step.
-    Of a decision only the first application is drawn: the home's other replicas follow when they may, and nobody waits
-    for them."""
+    A lane is the gateway, a group on a node, or a program's database. Lanes are ordered by their first step. A decision
+    is drawn only where it was first applied, because nothing waits for the home's other replicas.
+    """
     steps = _without_followers(steps)
     if not steps:
         return {}

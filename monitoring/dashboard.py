@@ -1,7 +1,7 @@
-"""What the pages show: one plain dict for each, made of what the client tells.
+"""Builds one plain dict per page from the client's answers.
 
-`cluster`, `transactions` and `transaction` ask; the functions below them only put together. When the cluster does not
-answer, the last picture is shown again. Whether all is well is for the one verdict to say (`diagnosis.py`).
+`cluster`, `transactions` and `transaction` query the cluster, and the functions below them only format. If the cluster
+does not answer, its last known state is shown. Health is judged in `diagnosis.py`.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ STATUS_S = 3.0
 KINDS = {OK: "good", UNKNOWN: "none", WARN: "busy", FAIL: "bad"}
 LOAD_S = 60
 PAGE = 25
-LAG_WORTH_TELLING = 100
+LAG_HIGHLIGHTED = 100
 CHANGES_SHOWN = 14
 
 WORDS = {
-    "started": "{node} took part ({words})",
+    "started": "{node} started ({words})",
     "leads": "{node} leads {group}",
     "leads no more": "{node} no longer leads {group}",
     "replica stopped": "the replica of {group} on {node} stopped: {words}",
-    "replica renewed": "the replica of {group} on {node} has a sound store again",
+    "replica renewed": "the replica of {group} on {node} has an intact store again",
     "reached": "{node} is connected",
     "lost": "the connection to {node} is lost",
     "disk low": "{node} runs low on disk space",
@@ -50,7 +50,6 @@ BAD = frozenset({"replica stopped", "lost", "disk low", "clock set"})
 
 
 def cluster() -> dict[str, Any]:
-    """The cluster page."""
     sight = collect.status()
     shown = picture(sight.last, sight.last["clock_ms"] if sight.last else 0)
     load = load_of([node["name"] for node in shown["nodes"] if node["up"]])
@@ -74,7 +73,7 @@ def _load(node: str, values: series.Values) -> list[tuple[str, str]]:
 
 
 def verdict(found: Verdict) -> dict[str, Any]:
-    """The verdict on health, as it stands above each page of the watch."""
+    """Formats the health verdict, which appears at the top of the monitoring pages."""
     now = timezone.now()
 
     def since(at: datetime) -> dict[str, str]:
@@ -90,8 +89,8 @@ def verdict(found: Verdict) -> dict[str, Any]:
 
 
 def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
-    """A page of the list; an unknown filter shows the newest, a cursor that is none says so. `may_read`: the user may
-    see statements."""
+    """Returns one page of the list. An unknown filter shows the newest, and an invalid cursor gives an error.
+    Statements are included only with `may_read`."""
     which = query.get("filter", NEWEST)
     which = which if which in FILTERS else NEWEST
     after = query.get("after", "")
@@ -108,7 +107,7 @@ def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
 
 
 def transaction(id: str) -> dict[str, Any]:
-    """The page of one transaction; `found` False for what is no id of this cluster."""
+    """Returns the page of one transaction. `found` is False if the id is malformed or from another cluster."""
     try:
         trace = collect.cluster().trace(id)
     except (NotFound, BadRequest) as error:
@@ -119,7 +118,7 @@ def transaction(id: str) -> dict[str, Any]:
 
 
 def picture(status: dict[str, Any] | None, now_ms: int) -> dict[str, Any]:
-    """The cluster page of a wide status (docs/operations.md has its shape); of none: an empty one."""
+    """Formats a status (docs/operations.md) for the cluster page. Without one, the page is empty."""
     if status is None:
         nothing: dict[str, Any] = {name: [] for name in ("nodes", "groups", "tiles", "changes", "waiting")}
         return nothing | {"series": charts.columns([])}
@@ -153,10 +152,10 @@ def _tiles(status: dict[str, Any]) -> list[dict[str, str]]:
 
 
 def _causes(status: dict[str, Any]) -> str:
-    """Of all aborts since the nodes began, most frequent first."""
+    """Lists the causes of all aborts since the nodes started, most frequent first."""
     counts = sorted(status.get("aborts", {}).items(), key=lambda item: (-item[1], item[0]))
     listed = ", ".join(f"{count} {cause.replace('_', ' ')}" for cause, count in counts)
-    return f"; since the nodes began: {listed}" if listed else ""
+    return f"; since the nodes started: {listed}" if listed else ""
 
 
 def _tile(name: str, value: str, words: str, kind: str) -> dict[str, str]:
@@ -178,7 +177,7 @@ def _node(node: dict[str, Any], status: dict[str, Any], now_ms: int) -> dict[str
 
 
 def _clock(ahead_ms: int | None, is_asked: bool) -> str:
-    """How a node's clock differs from that of the node that was asked; "" when it is not known."""
+    """Describes a node's clock relative to the answering node, or returns "" if it is unknown."""
     if ahead_ms is None:
         return ""
     if is_asked:
@@ -216,7 +215,7 @@ def _replica(node: dict[str, Any], group: dict[str, Any], replica: dict[str, Any
     if is_learner:
         return cell | {"words": "learns"}
     if replica["lag"]:
-        kind = "behind" if replica["lag"] >= LAG_WORTH_TELLING else "ok"
+        kind = "behind" if replica["lag"] >= LAG_HIGHLIGHTED else "ok"
         return cell | {"kind": kind, "words": f"{replica['lag']} behind"}
     return cell
 
@@ -238,7 +237,7 @@ def _ms(at: datetime) -> int:
 
 
 def moment(at_ms: int) -> str:
-    """`12:03:05` of today (UTC), `2026-11-24 12:03:05` of another day."""
+    """Formats a UTC time as `12:03:05` for today, and as `2026-11-24 12:03:05` otherwise."""
     at = datetime.fromtimestamp(at_ms / 1_000, UTC)
     is_today = at.date() == datetime.now(UTC).date()
     return at.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M:%S")

@@ -1,4 +1,4 @@
-"""What the page of what is in doubt shows, of what the nodes tell. Pure functions."""
+"""Formats the nodes' reports for the in-doubt page, with pure functions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NOT_HERE = "it has heard the outcome, has not prepared, or its leader did not an
 
 
 def listed(page: Transactions) -> dict[str, Any]:
-    """Each transaction that a shard has prepared without having heard its outcome, the oldest first."""
+    """Lists the transactions that are prepared at a shard that does not know their outcome, oldest first."""
     return {
         "rows": [_row(each) for each in page.transactions],
         "next": page.next,
@@ -26,8 +26,8 @@ def listed(page: Transactions) -> dict[str, Any]:
 
 
 def unfinished(rows: Sequence[Sequence[Any]], most: int, now: datetime) -> dict[str, Any]:
-    """Databases that have not committed their part of a distributed transaction: [id, alias, prepared, decided] of
-    each, as many as are shown and perhaps one more."""
+    """Formats the databases that have not committed their part of a distributed transaction. Each row is [id, alias,
+    prepared, decided], and a row beyond `most` signals that there are more."""
     return {
         "rows": [
             {
@@ -83,7 +83,7 @@ def _locks(locks: LocksOn) -> str:
 
 
 def _decision(decision: Decision | None, home: str) -> str:
-    """What, by whom, where in which log, and who holds it."""
+    """Describes the decision, its place in the home's log, and the nodes that have applied it."""
     if decision is None:
         return NO_DECISION.format(home=home)
     reason = f" ({decision.reason})" if decision.reason else ""

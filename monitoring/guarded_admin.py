@@ -1,7 +1,7 @@
-"""The base of all admin pages: what the address of a list may ask for, and who may run its actions.
+"""Restricts the lookups and actions of all admin lists.
 
-Django takes any look-up on a model's own fields from the address, also a regular expression, which SQLite has Python
-search for: one such request can stop the web server for minutes. And an action of a package may forget to ask for a
+Django accepts any lookup on a model's fields from the URL, including regular expressions, which SQLite evaluates in
+Python. One such request can block the web server for minutes. Also, a third-party action may forget to require a
 permission.
 """
 
@@ -16,10 +16,10 @@ COMPARISONS = {"id", "exact", "in", "isnull", "lt", "lte", "gt", "gte", "year", 
 
 
 class GuardedAdmin(ModelAdmin):
-    """A list can be narrowed by its filters only; actions that change rows take the permission to change them."""
+    """Allows only a list's own filters. Actions that declare no permission need the change permission."""
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
-        """`lookup`: a parameter of the address, such as `groups__id__exact`."""
+        """`lookup` is a query parameter, such as `groups__id__exact`."""
         field, *comparison = lookup.split("__")
         filters = [getattr(each, "parameter_name", each) for each in self.get_list_filter(request)]
         names = {each[0] if isinstance(each, tuple | list) else each for each in (*filters, self.date_hierarchy)}

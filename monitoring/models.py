@@ -1,9 +1,9 @@
-"""What the watch keeps: each run's result, where every subject stands, each change of a state, and the verdicts of
-self-checks.
+"""Stores check results, each subject's current state, changes of state, and the verdicts of self-checks.
 
-*Invariants*: one result per run (`run` is the task's id, so a message that is delivered twice counts once); one
-standing per check and subject; a standing's state is that of its last flip; one verdict per run and workload.
-*Left out*: the intervals and thresholds of the checks, which are rows of django-celery-beat.
+*Invariants*: each run has one result, even if its task is delivered twice. Each check and subject has one standing,
+whose state is that of its last flip. Each self-check has one verdict per workload.
+
+The checks' intervals and thresholds are rows of django-celery-beat.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ STATE_CHOICES = [(state, state) for state in verdicts.STATES]
 
 
 class CheckResult(models.Model):
-    """One run of a check. `state` and `words` are of its worst sample; `samples` has those that were not ok."""
+    """Records one run of a check. `state` and `words` come from its worst sample, and `samples` has all that are not
+    ok."""
 
     check_name = models.CharField("check", max_length=40)
     at = models.DateTimeField(help_text="when its facts were gathered")
@@ -34,7 +35,7 @@ class CheckResult(models.Model):
         verbose_name = "check result"
         indexes = [
             models.Index(fields=["check_name", "at"]),
-            models.Index(fields=["check_name", "id"]),  # the last one, whatever the clocks said
+            models.Index(fields=["check_name", "id"]),  # finds the latest result even after a clock jump
             models.Index(fields=["at"]),
         ]
         ordering = ["-at", "-id"]
@@ -44,8 +45,8 @@ class CheckResult(models.Model):
 
 
 class Scrape(models.Model):
-    """The samples of the cluster at one moment (monitoring/metrics/recent.py). `steady_s` is its time in seconds on a
-    clock that nobody sets; only differences have a meaning."""
+    """Stores the cluster's samples at one moment (monitoring/metrics/recent.py). `steady_s` is monotonic time, so only
+    differences are meaningful."""
 
     at = models.DateTimeField()
     steady_s = models.FloatField()
@@ -53,15 +54,15 @@ class Scrape(models.Model):
 
 
 class SignOfLife(models.Model):
-    """When worker or beat was last at work, by its own clock."""
+    """Records when the worker or beat was last active, by its own clock."""
 
     program = models.CharField(max_length=20, primary_key=True)
     at = models.DateTimeField()
 
 
 class Standing(models.Model):
-    """Where a subject stands now: `state` since `since`. `words` and `value` are of its last sample; `recent` has the
-    states of its last samples, oldest first, separated by spaces."""
+    """Stores a subject's current state. `words` and `value` come from its last sample. `recent` has the states of its
+    last samples, oldest first, separated by spaces."""
 
     check_name = models.CharField("check", max_length=40)
     subject = models.CharField(max_length=80)
@@ -81,8 +82,7 @@ class Standing(models.Model):
 
 
 class Flip(models.Model):
-    """A change of a subject's state, with its cause. `told_at`: when the webhook took it; null while it has not, or
-    where there is none."""
+    """Records a change of a subject's state. `told_at` is when the webhook accepted it, and null until then."""
 
     check_name = models.CharField("check", max_length=40)
     subject = models.CharField(max_length=80)
@@ -105,8 +105,7 @@ class Flip(models.Model):
 
 
 class SelfCheck(models.Model):
-    """What one workload of a self-check showed: how many of its transactions had which outcome, and the anomalies with
-    their cycles, in words."""
+    """Records one workload of a self-check: its transactions by outcome, and its anomalies with their cycles."""
 
     at = models.DateTimeField(help_text="when the run began")
     took_ms = models.PositiveIntegerField("took (ms)", help_text="the whole run")

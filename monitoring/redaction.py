@@ -1,10 +1,8 @@
-"""What staff may see of transactions without the permission to read the store: how they fare, not what is in them.
+"""Hides the contents of transactions from staff who may not read the store.
 
-Statements, causes and the steps of a trace may have values of rows in their texts. An id names somebody else's
-transaction, and so does the cursor of the next page.
+Statements, causes and steps may contain row values. Ids and page cursors identify other users' transactions.
 
-*Invariant*: only the fields that are named here are passed on. A field that `Transaction` gets later stays hidden until
-somebody names it here, too.
+*Invariant*: only the fields named here are passed on, so a new field of `Transaction` is hidden by default.
 """
 
 from __future__ import annotations
@@ -13,8 +11,8 @@ from nodes.requests import Decision, Doubt, Transaction, Transactions
 
 
 def without_contents(page: Transactions, keep_ids: bool = False) -> Transactions:
-    """The same page with times, states, shards, locks and error codes alone. `keep_ids`: its transactions are still
-    named, as operators resolve them by id; the pages show these ids to nobody else."""
+    """Keeps only times, states, shards, locks and error codes. `keep_ids` is for the in-doubt page, which shows ids
+    only to operators, who need them to resolve a transaction."""
     outlines = [_outline(each, each.id if keep_ids else "") for each in page.transactions]
     return Transactions(outlines, "", page.since_us, page.silent)
 
@@ -41,15 +39,15 @@ def _doubt(full: Doubt) -> Doubt:
 
 
 def _decision(full: Decision) -> Decision:
-    """Its reason is a text, which may be that of a failed statement."""
+    """Drops the reason, which may quote a failed statement."""
     return Decision(
-        full.home,
-        full.commit,
-        full.commit_ts,
-        "",
-        full.ballot,
-        full.slot,
-        full.held_by,
-        full.members,
-        full.participants,
+        home=full.home,
+        commit=full.commit,
+        commit_ts=full.commit_ts,
+        reason="",
+        ballot=full.ballot,
+        slot=full.slot,
+        held_by=full.held_by,
+        members=full.members,
+        participants=full.participants,
     )

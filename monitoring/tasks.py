@@ -1,5 +1,4 @@
-"""What Celery runs: a check, a self-check, the thinning of what is kept, the telling of a flip. Nothing is decided
-here."""
+"""Defines the Celery tasks of monitoring. They only call other modules."""
 
 from __future__ import annotations
 
@@ -36,7 +35,7 @@ TOLD_AFTER_RESTART = timedelta(days=1)
 
 @shared_task(name=RUN_CHECK, bind=True)
 def run_check(self: Task, name: str, **thresholds: Any) -> None:
-    """Run a check, and tell of what changed."""
+    """Runs a check and reports its flips."""
     _tell_of(runs.run_check(self.request.id, name, thresholds))
 
 
@@ -68,7 +67,7 @@ def send_alerts() -> None:
 
 @shared_task(name="monitoring.thin")
 def thin() -> None:
-    """Delete what is too old, and most of what is not new."""
+    """Deletes expired records and thins out older ones."""
     record.thin(timezone.now())
     lifecycle.thin(timezone.now())
     verdict.thin(timezone.now())
@@ -78,10 +77,10 @@ def thin() -> None:
 
 @shared_task(name=SELFCHECK, bind=True)
 def selfcheck(self: Task, **wishes: Any) -> None:
-    """Put the workloads on the cluster, keep the verdicts, and tell of what changed. One runs at a time: others would
-    take the threads that checks need."""
+    """Runs a self-check, stores its verdicts and reports its flips. Only one runs at a time, so that threads remain for
+    the checks."""
     if not _checking.acquire(blocking=False):
-        logger.warning("a self-check is not begun, for another one runs")
+        logger.warning("a self-check was skipped, because another one is running")
         return
     try:
         _tell_of(runs.run_selfcheck(self.request.id, wishes))
@@ -98,15 +97,15 @@ def selfcheck(self: Task, **wishes: Any) -> None:
     retry_jitter=True,
 )
 def tell(flip: int) -> None:
-    """Tell of a flip, unless it was told already; tried again with growing pauses."""
+    """Sends a flip to the webhook unless it was already sent. Celery retries with growing pauses."""
     refuse_other_than_numbers(flip)
     notify.tell(flip)
 
 
 def refuse_other_than_numbers(id: object) -> None:
-    """A message may hold a decimal such as 1e9999999, and the worker would compute for hours to look for it."""
+    """Rejects ids like the decimal 1e9999999, whose lookup would keep the worker computing for hours."""
     if type(id) is not int:
-        raise TypeError(f"a row is named by a whole number, not by a {type(id).__name__}")
+        raise TypeError(f"a row's id must be an integer, not a {type(id).__name__}")
 
 
 @heartbeat_sent.connect
@@ -117,13 +116,13 @@ def give_sign(**_: Any) -> None:
 
 @worker_ready.connect
 def tell_what_is_left(**_: Any) -> None:
-    """What a worker that died was still to tell is told by the next one."""
+    """Sends the flips that a previous worker did not deliver."""
     _tell_of(Flip.objects.filter(told_at=None, at__gt=timezone.now() - TOLD_AFTER_RESTART).order_by("id"))
 
 
 def tell_by_worker(flips: Iterable[Flip]) -> bool:
-    """From a process that is no worker, which may not know what a worker knows: the address. False if the broker could
-    not be asked: the next worker that begins tells of them."""
+    """Queues notifications from a process that may not know the webhook's address. Returns False if the broker is
+    unreachable; the next worker then sends them when it starts."""
     try:
         for flip in filter(_is_news, flips):
             tell.apply_async(args=[flip.pk], retry=False)

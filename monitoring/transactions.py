@@ -1,6 +1,6 @@
-"""What the pages of transactions show, of what the nodes remember. Pure functions.
+"""Formats the nodes' traces for the transaction pages, with pure functions.
 
-Times are those of each node's or program's own clock, so a step may seem to come before its cause elsewhere.
+Times come from each node's or program's own clock, so a step may seem to precede its cause.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ NOT_KNOWN = "not known yet"
 
 
 def listed(page: Transactions, which: str, now_us: int) -> dict[str, Any]:
-    """The rows of a page, what to say when there are none, and who did not answer."""
+    """Returns a page's rows, the text for an empty list, and the nodes that did not answer."""
     return {
         "rows": [_row(one, now_us) for one in page.transactions],
         "tabs": [{"filter": name, "title": FILTER_WORDS[name][0], "is_current": name == which} for name in FILTERS],
@@ -72,7 +72,7 @@ def _row(transaction: Transaction, now_us: int) -> dict[str, Any]:
 
 
 def told(trace: Trace) -> dict[str, Any]:
-    """Everything about one transaction."""
+    """Returns everything that the page of one transaction shows."""
     transaction = trace.transaction
     own = [step for step in trace.steps if step.node]
     state, shards = _state(trace.fate, transaction), _shards(own)
@@ -100,7 +100,7 @@ def told(trace: Trace) -> dict[str, Any]:
 
 
 def _state(fate: Fate | None, transaction: Transaction | None) -> str:
-    """The home's word; without it what the gateway remembers."""
+    """Returns the home's decision, or else the state that the gateway remembers."""
     if fate is not None and fate.state != UNDECIDED:
         return fate.state
     return transaction.state if transaction is not None else UNDECIDED
@@ -128,7 +128,7 @@ def _facts(fate: Fate | None, transaction: Transaction | None) -> list[tuple[str
 
 
 def _decision(steps: list[Step], fate: Fate | None) -> str:
-    """Who decided what, where in which log."""
+    """Describes the decision and its place in the log."""
     for step in steps:
         if step.step in ("decision applied", "committed", "aborted"):
             detail = step.detail
@@ -138,21 +138,21 @@ def _decision(steps: list[Step], fate: Fate | None) -> str:
     if fate is None or fate.state not in (COMMITTED, ABORTED):
         return "none is known"
     if fate.state == COMMITTED and not fate.commit_ts:
-        return "commit, of what changed nothing: no log has a record of it"
+        return "commit; it changed nothing, so no log has a record of it"
     if fate.state == ABORTED and _was_never_proposed(steps):
         return "abort, which needs no record: its home was never asked to commit it"
     return f"{'commit' if fate.state == COMMITTED else 'abort'}; no node remembers the ballot and slot any more"
 
 
 def _was_never_proposed(steps: list[Step]) -> bool:
-    """Does its gateway remember it, and that it did not come so far as to ask the home? A shard that is the home itself
-    is asked with the statements."""
+    """Returns whether the gateway's steps show that it never asked the home to commit. A shard that is itself the home
+    gets that request together with the statements."""
     own = {step.step: step.detail for step in steps if not step.group}
     return "decision asked" not in own and str(own.get("begun", {}).get("home", "")).startswith("c")
 
 
 def _shards(steps: list[Step]) -> list[dict[str, Any]]:
-    """What each shard said, and when it knew the outcome."""
+    """Returns each shard's vote and the outcome that it applied."""
     found: dict[str, dict[str, Any]] = {}
     for step in steps:
         if not step.group.startswith("s"):
@@ -163,7 +163,7 @@ def _shards(steps: list[Step]) -> list[dict[str, Any]]:
             shard["vote"] = f"yes ({place})"
         elif step.step == "released":
             shard["vote"], shard["end"] = "yes, without an entry: it only read", "released"
-        elif step.step in ("turned down", "aborted") and not shard["vote"]:  # later ones only repeat that it has ended
+        elif step.step in ("turned down", "aborted") and not shard["vote"]:  # later steps only repeat the abort
             shard["vote"] = f"no: {step.detail.get('cause') or step.detail.get('reason')}"
         if step.step in ("ended", "committed", "aborted"):
             is_commit = step.detail.get("commit", step.step == "committed")
@@ -172,7 +172,7 @@ def _shards(steps: list[Step]) -> list[dict[str, Any]]:
 
 
 def _databases(noted: list[Step], state: str) -> list[dict[str, str]]:
-    """Those of programs that took part in the transaction, by what the programs have noted."""
+    """Returns the databases that took part, according to the programs' notes."""
     found: dict[str, dict[str, str]] = {}
     for step in noted:
         if step.step in ("prepared", "committed"):
@@ -185,13 +185,13 @@ def _databases(noted: list[Step], state: str) -> list[dict[str, str]]:
 
 
 def _waits(shard: dict[str, Any]) -> bool:
-    """It holds its locks until it hears the outcome."""
+    """Returns whether the shard has voted yes and still holds its locks."""
     return shard["vote"].startswith("yes") and not shard["end"]
 
 
 def _steps(steps: list[Step], first: int) -> list[dict[str, Any]]:
-    """Each step; what a group does again and again (who is in doubt asks several times a second) is one."""
-    told: list[dict[str, Any]] = []
+    """Formats the steps and merges repeats, because a shard in doubt asks several times a second."""
+    rows: list[dict[str, Any]] = []
     last: dict[tuple[str, int], tuple[Step, dict[str, Any]]] = {}
     for step in steps:
         before, row = last.get((step.group, step.node), (None, {}))
@@ -199,9 +199,9 @@ def _steps(steps: list[Step], first: int) -> list[dict[str, Any]]:
             row["times"] += 1
             row["until"] = charts.duration_text(step.at_us - first)
             continue
-        told.append(_step(step, first) | {"times": 1, "until": ""})
-        last[step.group, step.node] = (step, told[-1])
-    return told
+        rows.append(_step(step, first) | {"times": 1, "until": ""})
+        last[step.group, step.node] = (step, rows[-1])
+    return rows
 
 
 def _step(step: Step, first: int) -> dict[str, Any]:
@@ -226,7 +226,7 @@ def _text(name: str, value: Any) -> dict[str, str]:
 
 
 def short(id: str) -> str:
-    """Its time and its counter: what tells it from its neighbours."""
+    """Shortens an id to its time and counter, which distinguish it from its neighbours."""
     return f"{id[:13]}…{id[27:34]}" if len(id) == 41 else id
 
 

@@ -1,4 +1,4 @@
-"""The pages of the watch, below /admin/."""
+"""Routes the monitoring pages below /admin/."""
 
 from __future__ import annotations
 

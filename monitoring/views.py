@@ -1,8 +1,7 @@
-"""The pages of the watch. A view decides nothing: it asks, and hands one plain dict to one template.
+"""Serves the monitoring pages. Each view passes one plain dict to one template.
 
-Only staff sees them, and what users wrote into the store is only for those who may read it. A part that is asked for by
-a page that is open already answers a visitor who is logged out with the way to the login, which htmx follows: a part
-never becomes a login form inside a page.
+Only staff can see them, and user data also needs the read permission. If the session has expired, a fragment tells htmx
+to redirect to the login, so that no login form appears inside a page.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ from django.views.decorators.http import require_safe
 from monitoring import dashboard
 
 View = Callable[..., HttpResponse]
-READ = "txstore.read"  # the permission (txstore/models.py, a floor above)
+READ = "txstore.read"  # defined in txstore/models.py, which this app must not import
 
 
 def page(view: Callable[..., HttpResponse]) -> View:
-    """A page for staff; others are led to the login."""
+    """Restricts a page to staff, and redirects others to the login."""
     return require_safe(admin.site.admin_view(view))
 
 
 def part(view: Callable[..., HttpResponse]) -> View:
-    """A part of a page, for staff."""
+    """Restricts an htmx fragment to staff."""
 
     @wraps(view)
     def guarded(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
@@ -42,12 +41,12 @@ def part(view: Callable[..., HttpResponse]) -> View:
 
 
 def may_read(request: HttpRequest) -> bool:
-    """May this user see what is in the tables, and so statements and causes, which have values in their texts?"""
+    """Returns whether the user may see table contents, which statements and causes can contain."""
     return bool(request.user.has_perm(READ))
 
 
 def whole(request: HttpRequest, template: str, title: str, shown: dict[str, Any], status: int = 200) -> HttpResponse:
-    """A page in the admin's frame."""
+    """Renders a page in the admin's frame."""
     request.current_app = admin.site.name
     context = {**admin.site.each_context(request), "title": title, **shown}
     return render(request, f"{template}.html", context, status=status)

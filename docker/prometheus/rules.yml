@@ -12,7 +12,7 @@ groups:
       severity: warning
     annotations:
       summary: Transaction in doubt
-      description: It waits for a coordinator group without a leader, and is resolved when that has one again.
+      description: The transaction's coordinator group has no leader. It is resolved when the group has one again.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#in_doubt_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
     for: 5s
@@ -25,7 +25,7 @@ groups:
       severity: critical
     annotations:
       summary: Transaction in doubt
-      description: It waits for a coordinator group without a leader, and is resolved when that has one again.
+      description: The transaction's coordinator group has no leader. It is resolved when the group has one again.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#in_doubt_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
     for: 5s
@@ -65,7 +65,7 @@ groups:
       severity: critical
     annotations:
       summary: 'Group without leader: {{ $labels.group }}'
-      description: 'It takes no writes until a majority of its nodes is connected: see which nodes do not answer.'
+      description: The group accepts no writes until a majority of its nodes is connected. See which do not answer.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#group_leader'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
@@ -79,8 +79,8 @@ groups:
       severity: warning
     annotations:
       summary: 'Replica lag: {{ $labels.node }}'
-      description: It catches up by itself, unless its disk or processor is full. For one that stopped, see the
-        log.
+      description: The node catches up by itself, unless its disk or CPU is overloaded. If a replica stopped, read
+        the log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#replica_lag'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
@@ -94,8 +94,8 @@ groups:
       severity: critical
     annotations:
       summary: 'Replica lag: {{ $labels.node }}'
-      description: It catches up by itself, unless its disk or processor is full. For one that stopped, see the
-        log.
+      description: The node catches up by itself, unless its disk or CPU is overloaded. If a replica stopped, read
+        the log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#replica_lag'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
@@ -108,7 +108,7 @@ groups:
       severity: warning
     annotations:
       summary: 'Disk space: {{ $labels.node }}'
-      description: Make room on its disk, but delete nothing of the store by hand.
+      description: Free some space on the node's disk, but never delete the store's files by hand.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#disk_space'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
@@ -122,7 +122,7 @@ groups:
       severity: critical
     annotations:
       summary: 'Disk space: {{ $labels.node }}'
-      description: Make room on its disk, but delete nothing of the store by hand.
+      description: Free some space on the node's disk, but never delete the store's files by hand.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#disk_space'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
@@ -135,7 +135,7 @@ groups:
       severity: warning
     annotations:
       summary: 'Clock difference: {{ $labels.node }}'
-      description: See to the time service of its machine.
+      description: Check the time service (NTP) of the node's machine.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#clock_difference'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
@@ -148,7 +148,7 @@ groups:
       severity: critical
     annotations:
       summary: 'Clock difference: {{ $labels.node }}'
-      description: See to the time service of its machine.
+      description: Check the time service (NTP) of the node's machine.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#clock_difference'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
     for: 5s
@@ -183,7 +183,7 @@ groups:
       severity: warning
     annotations:
       summary: 'Databases: {{ $labels.subject }}'
-      description: The words say what to set or to end. For one that cannot be reached, see its own log.
+      description: The message says what to set or end. If the database is unreachable, read its own log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#databases'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
   - alert: TxstoreDatabases
@@ -194,7 +194,7 @@ groups:
       severity: critical
     annotations:
       summary: 'Databases: {{ $labels.subject }}'
-      description: The words say what to set or to end. For one that cannot be reached, see its own log.
+      description: The message says what to set or end. If the database is unreachable, read its own log.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#databases'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/in-doubt/'
   - alert: TxstoreInvariants
@@ -329,7 +329,7 @@ groups:
       severity: warning
     annotations:
       summary: 'Self-check: {{ $labels.subject }}'
-      description: For an anomaly, stop writing what must be right, keep data and logs, and report the proof.
+      description: After an anomaly, stop critical writes, keep data and logs, and report the proof.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#self_check'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/selfcheck/'
   - alert: TxstoreSelfCheck
@@ -340,7 +340,7 @@ groups:
       severity: critical
     annotations:
       summary: 'Self-check: {{ $labels.subject }}'
-      description: For an anomaly, stop writing what must be right, keep data and logs, and report the proof.
+      description: After an anomaly, stop critical writes, keep data and logs, and report the proof.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#self_check'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/selfcheck/'
   - alert: TxstoreHealthChecksStopped

@@ -35,7 +35,7 @@ LOOKED_BACK = 100  # flips of one subject
 
 
 class NotTold(Exception):
-    """The receiver did not take it; it can be tried again."""
+    """The receiver did not accept the notification, which can be retried."""
 
 
 def is_news(before: str, after: str) -> bool:
@@ -77,7 +77,7 @@ def send(flips: Sequence[Flip], now: datetime) -> None:
 
 
 def message(flip: Flip) -> dict[str, Any]:
-    """What the receiver gets; `at` is ISO 8601, UTC."""
+    """Returns the webhook's body. `at` is encoded as ISO 8601 in UTC."""
     return {
         "id": flip.pk,
         "check": flip.check_name,
@@ -92,14 +92,14 @@ def message(flip: Flip) -> dict[str, Any]:
 
 
 class _NoRedirect(HTTPRedirectHandler):
-    """A redirected POST would arrive as a GET without its body: better that it fails and says so."""
+    """Fails on a redirect, which would turn the POST into a GET without a body."""
 
     def redirect_request(self, *_: Any) -> None:
         return None
 
 
 class _Brief(HTTPConnection):
-    """Ends when the answer has not come in time as a whole. `timeout` alone is the time for each piece of it."""
+    """Limits the time for the whole response. `timeout` alone applies to each read."""
 
     def getresponse(self) -> HTTPResponse:
         end = Timer(PATIENCE_S, _end, [self.sock])
@@ -115,7 +115,7 @@ class _BriefSecure(_Brief, HTTPSConnection):
 
 
 def _end(connection: socket.socket) -> None:
-    """Whoever reads from it finds its end."""
+    """Wakes up a thread that is reading from the connection."""
     with suppress(OSError):
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
@@ -134,8 +134,8 @@ _opener = build_opener(_NoRedirect, _Plain, _Secure)
 
 
 def post(url: str, body: object) -> None:
-    """NotTold unless the receiver answers with 2xx within PATIENCE_S. Its words name the receiver without the rest of
-    the address, which may hold a secret."""
+    """Raises NotTold unless the receiver answers 2xx within PATIENCE_S. The message omits the URL's path and query,
+    which may contain a secret."""
     request = Request(url, msgspec.json.encode(body), {"Content-Type": "application/json", "User-Agent": "txstore"})
     try:
         with _opener.open(request, timeout=PATIENCE_S):

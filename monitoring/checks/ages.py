@@ -1,7 +1,7 @@
-"""How old things are, although the wall clock may jump: what was written with one clock is read with another.
+"""Measures ages although the wall clock may jump between writing a timestamp and reading it.
 
-The age that the wall clock gives counts only for what is seen for the first time. From then on the monotonic clock of
-this process counts on. What has changed since the last look is not older than that look.
+The wall clock gives an age only when a value is first seen. After that, this process's monotonic clock takes over. A
+value that has changed since the previous look cannot be older than that look.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable
 
 
 class Ages:
-    """Thread-safe. `now` is a monotonic clock, in seconds."""
+    """This class is thread-safe. `now` is a monotonic clock in seconds."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -20,17 +20,17 @@ class Ages:
         self._lock = threading.Lock()
         self._known: dict[Hashable, tuple[Hashable, float, float]] = {}  # thing -> mark, since when, last look
 
-    def age_s(self, thing: Hashable, mark: Hashable, told_s: float = 0.0) -> float:
-        """How long the thing has had this mark. `told_s`: how long, by the wall clock."""
+    def age_s(self, thing: Hashable, mark: Hashable, wall_s: float = 0.0) -> float:
+        """Returns how long `thing` has had this mark. `wall_s` is that age according to the wall clock."""
         with self._lock:
             now = self._now()
-            told_at = now - max(0.0, told_s)
-            before, since, looked_at = self._known.get(thing, (None, told_at, told_at))
+            marked_at = now - max(0.0, wall_s)
+            before, since, looked_at = self._known.get(thing, (None, marked_at, marked_at))
             if before != mark:
-                since = max(told_at, looked_at)
+                since = max(marked_at, looked_at)
             self._known[thing] = (mark, since, now)
             return now - since
 
     def watched_s(self) -> float:
-        """How long this has been looking."""
+        """Returns the seconds since this object was created."""
         return self._now() - self._began_at

@@ -20,8 +20,8 @@ Status = dict[str, Any]
 
 @dataclass(frozen=True)
 class Sight:
-    """A wide status of the cluster (nodes/reports/status.py has its shape), or why there is none. `silent_s`: for how
-    long this process has had no answer. `last`: the last status that came."""
+    """Holds the cluster's status (nodes/reports/status.py), or `why` there is none. `silent_s` is the time since this
+    process last got an answer, and `last` is that answer."""
 
     status: Status | None
     why: str = ""
@@ -52,7 +52,6 @@ class Check:
                 raise ValueError(f"{name} must be a number that is not negative, not {value!r}")
 
     def thresholds(self) -> dict[str, Any]:
-        """Every field with its value."""
         return {each.name: getattr(self, each.name) for each in fields(self)}
 
     def promql(self) -> dict[str, str]:
@@ -60,12 +59,12 @@ class Check:
         return {}
 
     def judge(self, facts: Any, known: Known) -> list[Sample]:
-        """A sample of each subject."""
+        """Returns one sample per subject."""
         raise NotImplementedError
 
 
 def unjudged(known: Known, state: str, why: str) -> list[Sample]:
-    """The same sample of all that is known, or of the cluster where nothing is."""
+    """Gives all known subjects the same state, or the cluster if there are none."""
     values = {subject: standing.value for subject, standing in known.items()} or {CLUSTER: None}
     return [Sample(subject, state, why, value) for subject, value in values.items()]
 

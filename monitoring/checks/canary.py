@@ -1,12 +1,11 @@
-"""The canary: a real transaction over two shards, then a snapshot of all that canaries ever left.
+"""Runs the canary: a real transaction over two shards, followed by a snapshot of its table.
 
-Its table has ROWS rows and never more; each trial adds one to a row and takes one from a row of another shard. So every
-snapshot adds up to nothing: one that does not has seen half a transaction. Where a row lives is learnt from the shards
-that a reply names; with one user shard both rows live there.
+The table has exactly ROWS rows. Each trial adds one to a row and subtracts one from a row on another shard, so a
+snapshot whose sum is not zero has seen half a transaction. Replies reveal each row's shard. With a single user shard,
+both rows are on it.
 
-*Invariants*: only what certainly did not happen is tried again, and once (the table or its rows were not there); a
-transaction whose outcome is unknown is fenced by its id, and what the fence says is the result. All of it ends within
-BUDGET_S, but for the first trial, which makes the table.
+*Invariants*: a trial is retried only once, and only if the table or its rows were missing. A transaction with an
+unknown outcome is fenced, and the fence gives the result. A trial ends within BUDGET_S, unless it creates the table.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ SUM = f"SELECT sum(turns) FROM {TABLE}"
 
 
 class Canary:
-    """Used by one thread; `pair` may be given to the next one: the rows that live on two shards."""
+    """One thread uses a Canary. `pair` has two rows on different shards, and can be passed to the next Canary."""
 
     def __init__(self, cluster: Cluster, pair: tuple[int, int] | None = None) -> None:
         self.pair = pair
@@ -43,13 +42,13 @@ class Canary:
         self._ends_at = time.monotonic() + BUDGET_S
 
     def run(self) -> Trial:
-        """One trial; StoreError for what did not happen or cannot be known."""
+        """Runs one trial. Raises StoreError if the transaction did not happen or its outcome stays unknown."""
         try:
             return self._try_once()
         except StoreError as error:
             if not (isinstance(error, ExpectationFailed) or error.info.sqlstate == NO_TABLE):
                 raise
-            self._found()
+            self._create_table()
             return self._try_once()
 
     def _try_once(self) -> Trial:
@@ -65,11 +64,11 @@ class Canary:
         took_ms = round((time.monotonic() - began) * 1000, 1)
         total = int(self._submit([(SUM, [], 1)]).results[0].rows[0][0])
         if total != 0:
-            return Trial(FAIL, f"a snapshot of {TABLE} adds up to {total} instead of nothing", took_ms)
+            return Trial(FAIL, f"a snapshot of {TABLE} adds up to {total} instead of zero", took_ms)
         return Trial(OK, f"{words}, in {took_ms:.0f} ms", took_ms)
 
     def _resolve(self, error: OutcomeUnknown) -> str:
-        """Fence what may have happened; words for a commit, the error again for anything else."""
+        """Fences the transaction. Returns a message if it committed, and raises otherwise."""
         if not error.info.transaction:
             raise error
         fate = self._cluster.fence(error.info.transaction, timeout=self._step_s())
@@ -80,7 +79,7 @@ class Canary:
         raise error
 
     def _find_pair(self) -> tuple[int, int]:
-        """Two rows that live on different shards, or the first two if all live on one."""
+        """Returns two rows on different shards, or the first two if all are on one."""
         shard_of_first = self._shards_of(1)
         for row in range(2, ROWS + 1):
             if self._shards_of(row) != shard_of_first:
@@ -90,8 +89,8 @@ class Canary:
     def _shards_of(self, row: int) -> list[str]:
         return self._submit([(LOOK, [row], 1)]).shards
 
-    def _found(self) -> None:
-        """Make the table and its rows; whoever came first is welcome to it."""
+    def _create_table(self) -> None:
+        """Creates the table and its rows, unless another canary already has."""
         for sql, error_kind, sqlstate in ((MAKE, StoreError, TABLE_EXISTS), (FILL, ConstraintViolation, "23505")):
             self._ends_at = time.monotonic() + BUDGET_S
             try:

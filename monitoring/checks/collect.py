@@ -1,9 +1,9 @@
-"""The facts that the checks judge, asked of the cluster through its client, and nothing else.
+"""Gathers the facts that the checks judge.
 
-One question serves all checks that begin together: facts younger than FRESH_S are shared, and who comes while they are
-being asked for waits for them. So a cluster that is slow to answer is not asked seven times at once.
+Checks that start together share one request: facts younger than FRESH_S are reused, and callers wait for a running
+request. A slow cluster therefore does not get one request per check.
 
-*Invariant*: asking never fails: that there is no answer is a fact, too.
+*Invariant*: gathering never fails, because a missing answer is a fact too.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ _pair: tuple[int, int] | None = None
 
 
 def cluster() -> Cluster:
-    """The client of this process, from the function that STORE_CLIENT names; Unavailable where there is no cluster."""
+    """Returns this process's client from the function in STORE_CLIENT. Raises Unavailable without a cluster."""
     client: Cluster = import_string(settings.STORE_CLIENT)()
     return client
 
 
 def status() -> Sight:
-    """The cluster's wide status, at most FRESH_S older than the call."""
+    """Returns the cluster's status, at most FRESH_S older than the call."""
     return _status.get(FRESH_S)
 
 
@@ -78,7 +78,7 @@ def readings() -> Readings:
 
 
 def canary() -> Trial:
-    """A transaction of the canary, made now."""
+    """Runs one canary transaction now."""
     global _pair
     try:
         trial = Canary(cluster(), _pair)
@@ -90,7 +90,7 @@ def canary() -> Trial:
 
 
 def _without_winner(error: StoreError) -> str:
-    """All staff sees the words of a check, but not the ids of other users' transactions."""
+    """Removes the id of another user's transaction, because all staff can see a check's message."""
     winner = error.info.conflict.transaction if error.info.conflict else ""
     return str(error).replace(winner, "of a user") if winner else str(error)
 

@@ -1,6 +1,6 @@
-"""Pure functions judge a PostgreSQL database that takes part in distributed transactions.
+"""Judges a PostgreSQL database that takes part in distributed transactions, with pure functions.
 
-The health check `databases` tells it of registered databases, and `manage.py check` of a project's own.
+The health check `databases` uses them for registered databases, and `manage.py check` for a project's own.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from dataclasses import dataclass
 
 from monitoring.checks.verdicts import FAIL, WARN
 
-OWN = "txstore:"  # the names of txstore's prepared transactions begin so
+OWN = "txstore:"  # the name prefix of txstore's prepared transactions
 
 
 @dataclass(frozen=True)
 class Prepared:
-    """The oldest prepared transaction. `newer`: how many began after it. Vacuum keeps what these deleted."""
+    """Describes the oldest prepared transaction. Vacuum must keep the rows that the `newer` transactions deleted."""
 
     name: str
     owner: str
@@ -25,7 +25,7 @@ class Prepared:
 
 @dataclass(frozen=True)
 class Condition:
-    """A database says this of itself. `why`: it cannot be reached. `places`: its `max_prepared_transactions`."""
+    """`why` is the error if the database is unreachable. `places` is its `max_prepared_transactions`."""
 
     name: str
     why: str = ""
@@ -36,13 +36,13 @@ class Condition:
 def faults(
     database: Condition, places: float, warn_s: float, fail_s: float, newer_millions: float
 ) -> Iterator[tuple[str, str]]:
-    """State and words of each. The numbers are the thresholds of the health check."""
+    """Yields a state and a message for each problem. The numbers are the health check's thresholds."""
     if database.why:
         yield FAIL, f"{database.name} cannot be reached: {database.why}"
         return
     if database.places < places:
         state, line = WARN if database.places else FAIL, "`max_prepared_transactions = 100`"
-        words = f"{database.name} has places for {database.places} prepared transactions"
+        words = f"{database.name} allows only {database.places} prepared transactions"
         yield state, f"{words}: set {line} in its postgresql.conf, and restart it"
     oldest = database.oldest
     if oldest is None:
@@ -51,7 +51,7 @@ def faults(
         words = f"{database.name} holds the prepared transaction {oldest.name!r} of {oldest.owner}"
         yield FAIL if oldest.age_s >= fail_s else WARN, f"{words} for {oldest.age_s:.0f} s: {_help(oldest.name)}"
     if oldest.newer >= newer_millions * 1_000_000:
-        words = f"vacuum of {database.name} is held back by it, since {oldest.newer:,} transactions"
+        words = f"vacuum of {database.name} is held back by a prepared transaction (age {oldest.newer:,})"
         yield WARN, words if oldest.age_s >= warn_s else f"{words}: {_help(oldest.name)}"
 
 

@@ -1,14 +1,15 @@
-"""One verdict on health, from all that is known: pure, without clock, database or cluster.
+"""Computes the health verdict as a pure function. `/readyz`, the API and the admin all show this one verdict.
 
-`/readyz`, `GET /api/v1/health`, the pages of the admin and the webhook show this verdict, and judge nothing themselves.
-Two kinds of facts go into it: what the checks have recorded, and what is seen at this moment. A subject is as bad as
-the worse of both. So a fault shows at once, and is over when the checks have confirmed that it is.
+It combines what the checks have recorded with what the status shows now, and a subject gets the worse of both states. A
+fault therefore appears at once, and ends only when the checks have confirmed the recovery.
 
-*Invariants*: a result that is older than its check's schedule allows is never `ok`. The state of all is that of the
-worst reason, and `ok` only without one. A check that is switched off gives no reason, but for a group that has no
-leader now, and for an anomaly that a self-check found: that counts until a later run finds none. While the store does
-not answer, this is the one reason for all that its status would tell.
-*Left out*: how old things are although clocks jump (`ages.py`); where the facts come from (`health.py`).
+*Invariants*:
+- A stale result is never `ok`.
+- The overall state is that of the worst reason, and `ok` only if there is no reason.
+- A disabled check gives no reason, except for a group without a leader and for an anomaly that no later run cleared.
+- While the store does not answer, that one reason replaces those of all checks that need the nodes.
+
+`health.py` gathers the facts, and `ages.py` handles clock jumps.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from datetime import datetime, timedelta
 from monitoring.checks.rules import ADVICE, CHECKS, CLUSTER, LATE, SELF_CHECK, SILENT_S, TITLES, WATCH
 from monitoring.checks.verdicts import FAIL, OK, SEVERITY, UNKNOWN, Sample, Standing, worst
 
-LEADER = "group_leader"  # without one the store does not serve, whether its check is on or not
+LEADER = "group_leader"  # a missing leader counts even if this check is disabled
 FROM_NODES = ("status", "metrics")
 HEADLINES = {
     ("node_answers", FAIL): "{} has not answered",
@@ -34,8 +35,8 @@ NAMES = {CLUSTER: "The cluster", "worker": "The worker", "beat": "Beat"}
 
 @dataclass(frozen=True)
 class Recorded:
-    """What is written down of one check. `age_s`: of its last result, None without one; `limit_s`: the age at which
-    that is too old, None for never; `late_s`: for how long it has been seen to be too old while the check was on."""
+    """Holds the records of one check. `age_s` is the age of its last result, if any, which is stale after `limit_s`
+    (None means never). `late_s` is how long it has been stale while the check was enabled."""
 
     check: str
     is_on: bool
@@ -51,7 +52,7 @@ class Recorded:
 
 @dataclass(frozen=True)
 class Seen:
-    """What is seen of a subject now, and for how long it has been so."""
+    """Holds a subject's current sample, and how long it has had this state."""
 
     sample: Sample
     for_s: float
@@ -59,7 +60,7 @@ class Seen:
 
 @dataclass(frozen=True)
 class Finding:
-    """How a subject of a check is, and since when."""
+    """Holds the state of one subject of a check, and when that state began."""
 
     check: str
     subject: str
@@ -70,7 +71,7 @@ class Finding:
 
     @property
     def headline(self) -> str:
-        """What is wrong, in words that "since 12:03:05" can follow."""
+        """Describes the problem in a phrase that "since 12:03:05" can follow."""
         if (self.check, self.subject) == (WATCH, LATE):
             return "Some checks have had no result"
         if known := HEADLINES.get((self.check, self.state)):
@@ -80,13 +81,12 @@ class Finding:
 
     @property
     def advice(self) -> str:
-        """What to do about it."""
-        return ADVICE[self.check] if self.state != UNKNOWN or self.check == WATCH else "The next results will tell."
+        return ADVICE[self.check] if self.state != UNKNOWN or self.check == WATCH else "Wait for the next results."
 
 
 @dataclass(frozen=True)
 class Judged:
-    """A check with its subjects; stale without a recent result."""
+    """Holds a check's findings. It is stale if it has no recent result."""
 
     is_on: bool
     is_stale: bool
@@ -98,16 +98,16 @@ class Judged:
         return worst([*found, UNKNOWN] if self.is_stale else found)
 
     def reasons(self) -> Iterator[Finding]:
-        """What counts against the health of all. That a result is too old is for the watch to say, once for all."""
+        """Yields the findings that affect overall health. The check `watch` reports stale results once for all."""
         for each in self.findings:
-            is_told = each.state == OK or (self.is_stale and each.state == UNKNOWN)
-            if not is_told and (self.is_on or each.check == LEADER or is_anomaly(each.check, each.state)):
+            is_ignored = each.state == OK or (self.is_stale and each.state == UNKNOWN)
+            if not is_ignored and (self.is_on or each.check == LEADER or is_anomaly(each.check, each.state)):
                 yield each
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """The state of all, since when, and the reasons for it, the worst first. `serves`: the store answers, and every
+    """Holds the overall state, its start and its reasons, worst first. `serves` means that the store answers and every
     group has a leader."""
 
     state: str
@@ -118,28 +118,28 @@ class Verdict:
 
 
 def is_anomaly(check: str, state: str) -> bool:
-    """Only another self-check can end this."""
+    """Only another self-check can clear an anomaly."""
     return (check, state) == (SELF_CHECK, FAIL)
 
 
 def diagnose(
     records: Sequence[Recorded], seen: Mapping[str, Sequence[Seen]], silence: Seen | None, now: datetime
 ) -> Verdict:
-    """`seen`: worker and beat as subjects of the watch, and those of the checks that can be judged at once. `silence`:
-    that the store does not answer; None while it does."""
+    """`seen` has the current samples of the worker, beat, and the checks that need only a status. `silence` is set
+    while the store does not answer."""
     checks = {
         each.check: Judged(each.is_on, each.is_stale, list(_of_check(each, seen.get(each.check, ()), now)))
         for each in records
     }
     programs = [_now(WATCH, each, now) for each in seen[WATCH]]
     checks[WATCH] = Judged(True, False, [*programs, _late(records, programs, now)])
-    told = [check for check in checks if not (silence and check in CHECKS and CHECKS[check].source in FROM_NODES)]
+    counted = [check for check in checks if not (silence and check in CHECKS and CHECKS[check].source in FROM_NODES)]
     silent = {each.subject for each in checks["node_answers"].reasons() if each.state == FAIL}
     reasons = [
         reason
-        for check in told
+        for check in counted
         for reason in checks[check].reasons()
-        if reason.state != UNKNOWN or reason.subject not in silent  # what a silent node would say is unknown anyway
+        if reason.state != UNKNOWN or reason.subject not in silent  # a silent node explains its own unknowns
     ]
     if silence:
         reasons.append(_now("node_answers", silence, now))
@@ -147,16 +147,16 @@ def diagnose(
     changes = [each.since for check in checks.values() for each in check.findings if check.is_on]
     leaders = seen[LEADER]
     return Verdict(
-        reasons[0].state if reasons else OK,
-        reasons[0].since if reasons else max(changes),
-        silence is None and all(each.sample.state == OK for each in leaders),
-        reasons,
-        checks,
+        state=reasons[0].state if reasons else OK,
+        since=reasons[0].since if reasons else max(changes),
+        serves=silence is None and all(each.sample.state == OK for each in leaders),
+        reasons=reasons,
+        checks=checks,
     )
 
 
 def _of_check(record: Recorded, seen: Sequence[Seen], now: datetime) -> Iterator[Finding]:
-    """Every subject that has a standing or is seen."""
+    """Yields a finding for every recorded or currently seen subject."""
     at_present = {each.sample.subject: _now(record.check, each, now) for each in seen}
     for subject in sorted({*record.standings, *at_present}):
         found = [at_present[subject]] if subject in at_present else []
@@ -183,8 +183,8 @@ def _recorded(record: Recorded, subject: str, standing: Standing, now: datetime)
 
 
 def _late(records: Sequence[Recorded], programs: Sequence[Finding], now: datetime) -> Finding:
-    """Whether the checks run as often as they should; unknown while the programs that run them are not at work, or may
-    have begun just now."""
+    """Judges whether the checks run on schedule. That is unknown while the worker or beat is down or has just
+    started."""
     late = [each for each in records if each.is_on and each.is_stale]
     if not late:
         return Finding(WATCH, LATE, OK, max(each.since for each in programs), "every check has a recent result")

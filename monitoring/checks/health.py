@@ -1,15 +1,15 @@
-"""What the watch knows now: the facts for the one verdict, and that verdict as a plain dictionary for the API.
+"""Gathers the facts for the health verdict, and converts the verdict to this dictionary for the API:
 
     {"state": "warn", "since": datetime, "serves": true,
      "reasons": [{"check": "node_answers", "subject": "n2", "state": "warn", "since": datetime,
-                  "words": "n2 ended and began life 2", "advice": "Read the log …"}],
+                  "words": "n2 restarted (boot 2)", "advice": "Read the log …"}],
      "checks": [
         {"check": "node_answers", "title": "Node answers", "enabled": true, "every_s": 5.0, "state": "warn",
-         "at": datetime, "took_ms": 4, "words": "n2 ended and began life 2", "stale": false,
+         "at": datetime, "took_ms": 4, "words": "n2 restarted (boot 2)", "stale": false,
          "subjects": [{"subject": "n1", "state": "ok", "since": datetime, "words": "n1 answers", "value": 1.0}]}]}
 
 *Invariant*: a check that has missed STALE_RUNS runs (and has not run for STALE_MIN) has no recent result. One that is
-switched off has none after STALE_MIN, but what was found by a self-check stands until the next.
+switched off has none after STALE_MIN, but a self-check's result stays valid until the next one.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from monitoring.models import CheckResult, Flip, SignOfLife
 
 RUN_CHECK, SELFCHECK = "monitoring.run_check", "monitoring.selfcheck"
 STALE_RUNS, STALE_MIN = 4, timedelta(seconds=30)
-SEEN_AT_ONCE = ("node_answers", "group_leader")  # what a status says of them needs no threshold
+SEEN_AT_ONCE = ("node_answers", "group_leader")  # these can be judged from a status alone, without thresholds
 
 ages = Ages()
 
 
 def verdict(sight: Sight | None = None) -> Verdict:
-    """The one verdict, on the cluster as it answers now (or as `sight` has it) and on all that was recorded."""
+    """Judges the recorded results together with the cluster's current status, or with `sight`."""
     return _judged(sight or collect.status(), timezone.now(), schedules(), _last_results())
 
 
 def health() -> dict[str, Any]:
-    """The verdict with its reasons, and the state of each check and of each of its subjects."""
+    """Returns the verdict with its reasons, and the state of each check and subject."""
     sight, rows, last = collect.status(), schedules(), _last_results()
     found = _judged(sight, timezone.now(), rows, last)
     return {
@@ -87,14 +87,14 @@ def _recorded(
 
 
 def _seen(known: Recorded, sight: Sight) -> Iterator[Seen]:
-    """What the status says now of the subjects of a check."""
+    """Yields the current samples of a check's subjects from the status."""
     for_s: dict[str, float] = {}
     if sight.status is not None:
         clock_ms = sight.status["clock_ms"]
         for_s = {node["name"]: (clock_ms - node["since_ms"]) / 1_000 for node in sight.status["nodes"]}
     for sample in CHECKS[known.check]().judge(sight, known.standings):
-        told_s = for_s.get(sample.subject, sight.silent_s)
-        yield Seen(sample, max(told_s, ages.age_s((known.check, sample.subject), sample.state, told_s)))
+        wall_s = for_s.get(sample.subject, sight.silent_s)
+        yield Seen(sample, max(wall_s, ages.age_s((known.check, sample.subject), sample.state, wall_s)))
 
 
 def _programs(known: Known, now: datetime) -> Iterator[Seen]:
@@ -104,13 +104,13 @@ def _programs(known: Known, now: datetime) -> Iterator[Seen]:
         silent_s = ages.age_s(program, at, (now - at).total_seconds()) if at else None
         sample = at_work(program, silent_s, ages.watched_s())
         is_known = program in known and known[program].state == sample.state
-        told_s = (now - known[program].since).total_seconds() if is_known else 0.0
-        so_for_s = ages.age_s((WATCH, program), sample.state, told_s)
+        wall_s = (now - known[program].since).total_seconds() if is_known else 0.0
+        so_for_s = ages.age_s((WATCH, program), sample.state, wall_s)
         yield Seen(sample, so_for_s if sample.state == OK or silent_s is None else silent_s)
 
 
 def flips(limit: int, after: int | None = None, check: str = "", subject: str = "") -> list[dict[str, Any]]:
-    """The newest flips, at most `limit`, of one check or subject; `after`: only those behind the one with this id."""
+    """Returns up to `limit` flips, newest first, optionally of one check or subject and with ids below `after`."""
     rows = Flip.objects.order_by("-id")
     if after is not None:
         rows = rows.filter(id__lt=after)
@@ -132,7 +132,7 @@ def flips(limit: int, after: int | None = None, check: str = "", subject: str = 
 
 
 def schedules() -> dict[str, PeriodicTask]:
-    """The row of each check that is switched on."""
+    """Returns the periodic task of each enabled check."""
     found: dict[str, PeriodicTask] = {}
     wanted = PeriodicTask.objects.filter(task__in=[RUN_CHECK, SELFCHECK], enabled=True)
     for row in wanted.select_related("interval", "crontab"):
@@ -142,7 +142,7 @@ def schedules() -> dict[str, PeriodicTask]:
 
 
 def _names(args: str) -> list[str]:
-    """The checks that a row's arguments name, whatever somebody wrote there."""
+    """Returns the check names in a task's arguments, and ignores malformed ones."""
     try:
         listed = json.loads(args)
     except ValueError:
@@ -151,8 +151,7 @@ def _names(args: str) -> list[str]:
 
 
 def stale_at(at: datetime, row: PeriodicTask) -> datetime | None:
-    """When a check that ran last `at` has missed so many runs that its result tells nothing any more. None where runs
-    cannot be foretold: by the sun, or once."""
+    """Returns when a result from `at` becomes stale, or None for solar and one-off schedules."""
     if row.interval:
         due = at + STALE_RUNS * row.interval.schedule.run_every
     elif row.crontab:

@@ -1,7 +1,7 @@
-"""The web server looks after worker and beat: neither can tell that it has stopped.
+"""Lets the web server watch the worker and beat, which cannot report their own failure.
 
-In a thread it asks for the verdict again and again, writes down when the watch itself flips, and tells of it. This also
-has the process know since when the cluster does not answer, although no page was open at that moment.
+A thread polls the verdict, and records and reports changes of the check `watch`. Thanks to this polling, the process
+also knows when the cluster stopped answering, even if no page was open.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 
 def start() -> None:
-    """For as long as this process runs."""
+    """Starts a thread that polls until the process exits."""
     threading.Thread(target=_run, name="oversight", daemon=True).start()
 
 
@@ -39,18 +39,18 @@ def _run() -> None:
             look()
             tell()
         except (DatabaseError, InterfaceError) as error:
-            logger.warning("the watch cannot be looked after: %s", str(error).strip())
+            logger.warning("the worker and beat cannot be monitored: %s", str(error).strip())
         except notify.NotTold as error:
             logger.warning("%s", error)
         except Exception:
-            logger.exception("the watch cannot be looked after")
+            logger.exception("the worker and beat cannot be monitored")
         finally:
             close_old_connections()
         time.sleep(EVERY_S)
 
 
 def look() -> None:
-    """Write down what the verdict says of worker, beat and late checks, if that has changed."""
+    """Records the state of the worker, beat and late checks if it has changed."""
     found = health.verdict().checks[WATCH].findings
     before = {subject: standing.state for subject, standing in record.standings(WATCH).items()}
     if before != {each.subject: each.state for each in found}:

@@ -1,9 +1,9 @@
-"""What the watch found, written down: results, standings and flips; and how long each is kept.
+"""Stores check results, standings (current states) and flips (health events), and deletes old ones.
 
-*Invariants*: a run is recorded once, whole or not at all, however often its message is delivered; standings move in the
-order in which facts were gathered: a run that was overtaken by a later one is kept as a result and moves nothing, but
-for a failure that is certain, which is never lost. Thinning a second time changes nothing, and what a self-check failed
-with stays for ever.
+*Invariants*:
+- A run is recorded atomically and once, however often its message is delivered.
+- Standings follow the order in which facts were gathered. An overtaken run changes them only with a certain failure.
+- Thinning is idempotent, and never deletes the flip of a self-check's anomaly.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ DELETED_AT_ONCE = 500
 
 @dataclass(frozen=True)
 class Run:
-    """One run of a check: the task's id, when its facts were gathered, how long that took, and the last result that was
-    there when it began."""
+    """Describes one run of a check. `id` is the task's id, `at` is when it gathered its facts, and `after` is the id of
+    the last result before it began."""
 
     id: str
     check: str
@@ -39,26 +39,26 @@ class Run:
 
 
 def last_result(check: str) -> CheckResult | None:
-    """The one that was recorded last: by their times, the results of before a clock was set back would be newer."""
+    """Orders by id, because timestamps mislead after the clock is set back."""
     return CheckResult.objects.filter(check_name=check).order_by("-id").first()
 
 
 def last_id(check: str) -> int:
-    """For `Run.after`."""
+    """Returns the value for `Run.after`."""
     last = last_result(check)
     return last.pk if last else 0
 
 
 def standings(check: str, *, for_update: bool = False) -> dict[str, verdicts.Standing]:
-    """Where each subject of a check stands."""
-    rows = Standing.objects.filter(check_name=check).order_by("subject")  # one order, so that nobody waits in a ring
+    """Returns the standing of each subject of a check."""
+    rows = Standing.objects.filter(check_name=check).order_by("subject")  # a fixed lock order prevents deadlocks
     if for_update:
         rows = rows.select_for_update()
     return {row.subject: _standing(row) for row in rows}
 
 
 def all_standings() -> dict[str, dict[str, verdicts.Standing]]:
-    """Of each check that has any."""
+    """Returns the standings by check and subject."""
     found: dict[str, dict[str, verdicts.Standing]] = {}
     for row in Standing.objects.all():
         found.setdefault(row.check_name, {})[row.subject] = _standing(row)
@@ -70,12 +70,12 @@ def _standing(row: Standing) -> verdicts.Standing:
 
 
 def record(run: Run, samples: Sequence[Sample], patience: int, *, is_part: bool = False) -> list[Flip]:
-    """Keep a run's samples (at least one) and what follows from them; the flips, saved. `is_part`: a subject without a
-    sample was not looked at, and stands as it stood."""
+    """Stores a run's samples (at least one), updates the standings, and returns the saved flips. With `is_part`,
+    subjects without a sample keep their standing."""
     with transaction.atomic():
         if not _keep_result(run, samples):
             return []
-        before = standings(run.check, for_update=True)  # first the rows, so that no other run moves them meanwhile
+        before = standings(run.check, for_update=True)  # locks the rows against concurrent runs
         if _is_overtaken(run):
             samples, is_part = [sample for sample in samples if sample.certain and sample.state == FAIL], True
         after, changes = verdicts.judge(before, samples, run.at, patience)
@@ -86,7 +86,7 @@ def record(run: Run, samples: Sequence[Sample], patience: int, *, is_part: bool 
 
 
 def _keep_result(run: Run, samples: Sequence[Sample]) -> bool:
-    """False if this run was kept before."""
+    """Returns False if this run was already stored."""
     worst = max(samples, key=lambda sample: SEVERITY[sample.state])
     found = {
         "check_name": run.check,
@@ -104,12 +104,12 @@ def _as_json(sample: Sample) -> dict[str, object]:
 
 
 def _is_overtaken(run: Run) -> bool:
-    """By a run that gathered its facts later and was recorded meanwhile."""
+    """Returns whether a run with newer facts was recorded in the meantime."""
     return CheckResult.objects.filter(check_name=run.check, id__gt=run.after, at__gt=run.at).exists()
 
 
 def _keep_standings(check: str, before: dict[str, verdicts.Standing], after: dict[str, verdicts.Standing]) -> None:
-    """Write what is new or other than before; nothing, as long as all stays as it is."""
+    """Writes only the standings that have changed."""
     for subject, standing in after.items():
         if before.get(subject) != standing:
             fields = asdict(standing) | {"recent": " ".join(standing.recent)}
@@ -130,8 +130,8 @@ def _keep_flip(run: Run, change: Change) -> Flip:
 
 
 def thin(now: datetime) -> int:
-    """Delete what is too old, and of each check's results older than a day all but the worst of each hour; the number
-    of rows that went."""
+    """Deletes expired rows, and reduces results older than a day to the worst of each check and hour. Returns the
+    number of deleted rows."""
     old = CheckResult.objects.filter(at__lt=now - HOURLY_RESULTS_KEPT)
     flips = Flip.objects.filter(at__lt=now - FLIPS_KEPT).exclude(check_name=SELF_CHECK, after=FAIL)
     gone = old.delete()[0] + flips.delete()[0]
@@ -140,7 +140,7 @@ def thin(now: datetime) -> int:
 
 
 def superfluous(rows: Iterable[tuple[str, datetime, int, str]]) -> list[int]:
-    """Of (check, at, id, state), ordered, the ids of all but the first of the worst of each check and hour."""
+    """Takes ordered (check, at, id, state), and returns all ids except the first worst one per check and hour."""
     kept: dict[tuple[str, datetime], tuple[int, int]] = {}
     gone = []
     for check, at, id, state in rows:
@@ -159,6 +159,6 @@ def _hour(at: datetime) -> datetime:
 
 
 def _delete(ids: list[int]) -> int:
-    """In small parts: the file of SQLite has one writer at a time, and others wait for it."""
+    """Deletes in small batches, because SQLite allows only one writer at a time."""
     parts = [ids[start : start + DELETED_AT_ONCE] for start in range(0, len(ids), DELETED_AT_ONCE)]
     return sum(CheckResult.objects.filter(id__in=part).delete()[0] for part in parts)

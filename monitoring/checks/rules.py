@@ -1,11 +1,10 @@
-"""The checks of the cluster: facts in, one sample of each subject out. Pure.
+"""Defines the checks as pure functions from facts to one sample per subject.
 
-A check is a dataclass; its fields are its thresholds, which the admin may set for each check (docs/monitoring.md has
-the table). `collect.py` gathers the facts of its `source`; `judge(facts, known)` gives the samples, where `known` has
-the standings of the subjects so far.
+A check is a dataclass whose fields are its thresholds, which the admin can change (docs/monitoring.md). `collect.py`
+gathers the facts of its `source`. `judge(facts, known)` returns the samples, where `known` has the previous standings.
 
-*Invariants*: every subject that is known or can be seen gets exactly one sample; what could not be learnt is UNKNOWN,
-never OK. A threshold is the first value that is too much, for space the last that is enough.
+*Invariants*: every known or visible subject gets exactly one sample. Missing facts give UNKNOWN, never OK. A threshold
+is the first bad value, except for free space, where it is the last good one.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from monitoring.checks.metric_rules import METRIC_CHECKS
 from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, worst
 
 SELF_CHECK = "self_check"  # judged by its own checker (selfcheck/), not by a rule
-WATCH, LATE = "watch", "checks"  # whether the checks run at all: judged by the web server, as they cannot say it
+WATCH, LATE = "watch", "checks"  # the web server judges whether the checks run at all
 PROGRAMS = ("worker", "beat")
 SILENT_S = 20.0  # worker and beat give a sign of life four times as often
 START_S = 60.0  # a busy machine needs this long to start them
@@ -31,7 +30,7 @@ UNCOMPARED_S = 300
 
 @dataclass(frozen=True)
 class Trial:
-    """How the canary's transaction went. `took_ms`: from asking to the answer."""
+    """Holds the result of a canary transaction. `took_ms` is the time from request to reply."""
 
     state: str
     words: str
@@ -40,8 +39,8 @@ class Trial:
 
 @dataclass(frozen=True, kw_only=True)
 class StatusCheck(Check):
-    """A check of the cluster's status. While there is none, all its subjects are `blind`. A node that was removed is
-    well until that is what stands there of it, and no subject from then on."""
+    """Judges the cluster's status. Without one, all subjects get the state `blind`. A removed node gets `ok` samples
+    until its standing is `ok`, and is then dropped."""
 
     source = "status"
     blind: ClassVar[str] = UNKNOWN
@@ -52,13 +51,13 @@ class StatusCheck(Check):
         return [*self.seen(facts.status, known), *parted(facts.status, known)]
 
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
-        """A sample of each subject in the status."""
+        """Yields a sample for each subject in the status."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True, kw_only=True)
 class NodeAnswers(StatusCheck):
-    """Each node answers, and goes on living: its life has the same number as before."""
+    """Each node answers and has not restarted since the last run."""
 
     name = "node_answers"
     title = "Node answers"
@@ -82,8 +81,8 @@ class NodeAnswers(StatusCheck):
             if not node["up"]:
                 yield Sample(name, FAIL, f"{name} ({node['address']}) {node['error']}", before)
             elif standing and before not in (None, boot) and standing.state != FAIL:
-                # It was away and is back before anybody saw it missing; after a failure its return is no news.
-                yield Sample(name, WARN, f"{name} ended and began life {boot}", boot, certain=True)
+                # The node restarted between two runs. After a recorded failure, a restart needs no warning.
+                yield Sample(name, WARN, f"{name} restarted (boot {boot})", boot, certain=True)
             else:
                 yield Sample(name, OK, f"{name} answers", boot)
 
@@ -95,7 +94,7 @@ class GroupLeader(StatusCheck):
     name = "group_leader"
     title = "Group has a leader"
     label = "group"
-    advice = "It takes no writes until a majority of its nodes is connected: see which nodes do not answer."
+    advice = "The group accepts no writes until a majority of its nodes is connected. See which do not answer."
 
     def promql(self) -> dict[str, str]:
         return {FAIL: "max by (group) (txstore_group_has_leader) == 0"}
@@ -116,14 +115,13 @@ class GroupLeader(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaLag(StatusCheck):
-    """How many entries each node's replicas are behind, the worst of them; a replica that stopped fails. One that only
-    learns is behind until it votes. The words also say when the replicas compared their rows, of the shard where that
-    is longest ago; it is a warning when a majority has not agreed for UNCOMPARED_S."""
+    """Checks the worst lag among each node's voting replicas, and fails if one has stopped. It also warns if no
+    majority of a shard's replicas has agreed on their rows for UNCOMPARED_S."""
 
     name = "replica_lag"
     title = "Replica lag"
     label = "node"
-    advice = "It catches up by itself, unless its disk or processor is full. For one that stopped, see the log."
+    advice = "The node catches up by itself, unless its disk or CPU is overloaded. If a replica stopped, read the log."
 
     warn_entries: float = 1_000
     fail_entries: float = 10_000
@@ -167,11 +165,11 @@ class ReplicaLag(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class InDoubtAge(StatusCheck):
-    """How long the oldest transaction in doubt has been waiting for its outcome."""
+    """Checks how long the oldest in-doubt transaction has waited for its outcome."""
 
     name = "in_doubt_age"
     title = "Age in doubt"
-    advice = "It waits for a coordinator group without a leader, and is resolved when that has one again."
+    advice = "The transaction's coordinator group has no leader. It is resolved when the group has one again."
 
     warn_ms: float = 10_000
     fail_ms: float = 60_000
@@ -189,12 +187,12 @@ class InDoubtAge(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class DiskSpace(StatusCheck):
-    """The free space of each node's disk. It also fails when the node refuses writes because of its disk."""
+    """Checks each node's free disk space, and fails if the node refuses writes because of its disk."""
 
     name = "disk_space"
     title = "Disk space"
     label = "node"
-    advice = "Make room on its disk, but delete nothing of the store by hand."
+    advice = "Free some space on the node's disk, but never delete the store's files by hand."
 
     warn_mib: float = 2_048
     fail_mib: float = 512
@@ -219,13 +217,13 @@ class DiskSpace(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class ClockDifference(StatusCheck):
-    """How far each node's clock is from the middle one of all that answered; two clocks cannot say which is wrong. One
-    that was set within the last minute is told, too: all may have been set together."""
+    """Compares each node's clock with the median, which is arbitrary for two nodes. It also reports clocks that were
+    set in the last minute, because all may have been set together."""
 
     name = "clock_difference"
     title = "Clock difference"
     label = "node"
-    advice = "See to the time service of its machine."
+    advice = "Check the time service (NTP) of the node's machine."
 
     warn_ms: float = 500
     fail_ms: float = 10_000
@@ -241,7 +239,7 @@ class ClockDifference(StatusCheck):
                 yield unseen(node)
                 continue
             ahead_ms = node["clock_ahead_ms"] - median_low(clocks)
-            words = f"{node['name']} is {abs(ahead_ms)} ms {'ahead of' if ahead_ms > 0 else 'behind'} the middle clock"
+            words = f"{node['name']} is {abs(ahead_ms)} ms {'ahead of' if ahead_ms > 0 else 'behind'} the median clock"
             state, was_set = _level(abs(ahead_ms), self.warn_ms, self.fail_ms), _clock_set(status, node["node"])
             if was_set:
                 state, words = FAIL if state == FAIL else WARN, f"{words}; it was set {was_set}"
@@ -249,7 +247,7 @@ class ClockDifference(StatusCheck):
 
 
 def _clock_set(status: Status, node: int) -> str:
-    """By how much its clock was set last, if that was within the last minute."""
+    """Returns the size of the node's last clock jump if it happened in the last minute, or ""."""
     for change in status["changes"]:
         if (change["kind"], change["node"]) == ("clock set", node):
             return str(change["words"]) if status["clock_ms"] - change["at_ms"] <= CLOCK_SET_TOLD_MS else ""
@@ -258,7 +256,7 @@ def _clock_set(status: Status, node: int) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Canary(Check):
-    """A real transaction over two shards, and a snapshot of what it left: both happen, and in time."""
+    """A real transaction over two shards commits in time, and the following snapshot is consistent."""
 
     name = "canary"
     title = "Canary"
@@ -279,7 +277,7 @@ class Databases(Check):
 
     name = "databases"
     title = "Databases"
-    advice = "The words say what to set or to end. For one that cannot be reached, see its own log."
+    advice = "The message says what to set or end. If the database is unreachable, read its own log."
     every_s = 10
     source = "databases"
 
@@ -312,17 +310,17 @@ class Invariants(Check):
 
 
 def at_work(program: str, silent_s: float | None, watched_s: float) -> Sample:
-    """Whether worker or beat runs, by the age of its last sign of life. One that has given none since somebody looks
-    may be about to begin."""
+    """Judges the worker or beat by its last sign of life. If this process has not seen one yet, the program may still
+    be starting."""
     if silent_s is not None and silent_s <= SILENT_S:
-        return Sample(program, OK, f"{program} is at work")
+        return Sample(program, OK, f"{program} is running")
     has_begun = silent_s is not None and silent_s < watched_s
     state = FAIL if has_begun or watched_s > START_S else UNKNOWN
     return Sample(program, state, f"{program} gives no sign of life")
 
 
 def _level(value: float, warn: float, fail: float) -> str:
-    """The state of a value that is the worse the greater it is."""
+    """Returns the state of a value for which larger is worse."""
     return FAIL if value >= fail else WARN if value >= warn else OK
 
 
@@ -334,16 +332,16 @@ CHECKS: dict[str, type[Check]] = {
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCH: "Watch"}
-"""Of everything that has a state, in the order in which it is shown."""
+"""Lists all checks in display order."""
 ADVICE = {name: check.advice for name, check in CHECKS.items()} | {
-    SELF_CHECK: "For an anomaly, stop writing what must be right, keep data and logs, and report the proof.",
+    SELF_CHECK: "After an anomaly, stop critical writes, keep data and logs, and report the proof.",
     WATCH: "See the logs of worker and beat, and whether the broker answers. Until then nobody checks the store.",
 }
-"""What to do when it is not `ok`."""
+"""Says what to do when a check is not `ok`."""
 
 
 def check_named(name: Any, thresholds: Mapping[str, Any]) -> Check:
-    """The check with these thresholds; ValueError, in words, for what it does not have."""
+    """Returns the check with these thresholds. Raises ValueError for an unknown check or an invalid threshold."""
     if not isinstance(name, str) or name not in CHECKS:
         raise ValueError(f"there is no check {name!r}; there are {', '.join(CHECKS)}")
     kind = CHECKS[name]

@@ -1,5 +1,4 @@
-"""One run of a check or a self-check, from facts to flips: gather, judge, record. Who is told is for the caller to see
-to."""
+"""Gathers, judges and records one run of a check or self-check. The caller sends the notifications."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 
 def run_check(run_id: str, name: str, thresholds: Mapping[str, Any]) -> list[Flip]:
-    """The flips that it led to. ValueError: there is no such check."""
+    """Returns the resulting flips. Raises ValueError for an unknown check."""
     after = record.last_id(name)
     at, began = timezone.now(), time.monotonic()
     samples, patience = _judged(name, thresholds, record.standings(name))
@@ -34,7 +33,7 @@ def run_check(run_id: str, name: str, thresholds: Mapping[str, Any]) -> list[Fli
 
 
 def run_selfcheck(run_id: str, wishes: Mapping[str, Any]) -> list[Flip]:
-    """The flips that it led to. Wishes that make no sense leave all workloads unjudged, and say so."""
+    """Returns the resulting flips. Invalid options are recorded as a failed run of all workloads."""
     try:
         wanted = Wishes(**wishes)
     except (TypeError, ValueError) as error:
@@ -43,7 +42,7 @@ def run_selfcheck(run_id: str, wishes: Mapping[str, Any]) -> list[Flip]:
 
 
 def _judged(name: str, thresholds: Mapping[str, Any], known: Known) -> tuple[list[Sample], int]:
-    """The samples, and how many of them have to agree. Thresholds that do not fit leave all unknown, and say so."""
+    """Returns the samples and the check's patience. Invalid thresholds make all subjects unknown, with the error."""
     try:
         check = check_named(name, thresholds)
     except ValueError as error:

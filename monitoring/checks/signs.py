@@ -1,6 +1,6 @@
-"""The signs of life of worker and beat: each writes down now and then that its loop goes on.
+"""Lets the worker and beat record regular signs of life.
 
-*Invariant*: giving one never fails. Without a database there is none, and nobody could read it either.
+*Invariant*: this never raises a database error. Without the database, nothing could read the sign anyway.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _given_at: dict[str, float] = {}
 
 
 def give(program: str) -> None:
-    """Called often; writes once in EVERY_S."""
+    """Writes at most once per EVERY_S, however often it is called."""
     if time.monotonic() - _given_at.get(program, -EVERY_S) < EVERY_S:
         return
     _given_at[program] = time.monotonic()

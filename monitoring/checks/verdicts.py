@@ -1,14 +1,14 @@
-"""Health states, and when one gives way to another: pure, without clock, database or cluster.
+"""Defines health states and their hysteresis, with pure functions.
 
-A check looks at *subjects* (a node, a group, the whole cluster) and gives a *sample* of each. One sample may be an
-accident; so the state of a subject moves only as far as its last samples agree: never beyond the best of them when it
-gets worse, nor beyond the worst when it gets better. A sample that is *certain* (a node that began a new life, an
-anomaly with its proof) needs no second one to make it worse, and makes nothing better.
+A check gives one *sample* per *subject* (a node, a group or the cluster). A single sample may be noise, so a state
+moves only as far as the last samples agree: it worsens to the best of them, or improves to the worst. A *certain*
+sample, such as a restart or a proven anomaly, worsens the state at once and never improves it.
 
-*Invariants*: fewer than `patience` samples in a row never move a state, unless one is certain; `patience` equal ones
-that are not always do. A flip is given exactly when the state moved. A subject's first sample makes no flip, for
-nothing is known that it could be a change of, unless it is certain and bad: that is a change from not knowing.
-*Left out*: what a sample is made of (`rules.py`); where standings are kept and who is told (`record.py`, `notify.py`).
+*Invariants*: fewer than `patience` samples in a row never change a state, unless one is certain. `patience` equal
+ordinary samples always determine it. Each change of state gives one flip. A subject's first sample gives none, unless
+it is certain and bad, which counts as a change from UNKNOWN.
+
+`rules.py` produces the samples, and `record.py` stores the standings.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 OK, UNKNOWN, WARN, FAIL = "ok", "unknown", "warn", "fail"
-STATES = (OK, UNKNOWN, WARN, FAIL)  # from good to bad: not to know is worse than to know it well
+STATES = (OK, UNKNOWN, WARN, FAIL)  # from best to worst
 SEVERITY = {state: place for place, state in enumerate(STATES)}
 
 
 @dataclass(frozen=True)
 class Sample:
-    """What one run of a check found of one subject; `value` is the number that was measured, None where none was."""
+    """Holds what one run of a check found for one subject. `value` is the measured number, if any."""
 
     subject: str
     state: str
@@ -35,7 +35,7 @@ class Sample:
 
 @dataclass(frozen=True)
 class Standing:
-    """A subject's state, when it began, the last sample, and the states of the last samples, oldest first."""
+    """Holds a subject's state and its start, the last sample, and the states of recent samples, oldest first."""
 
     state: str
     since: datetime
@@ -46,7 +46,7 @@ class Standing:
 
 @dataclass(frozen=True)
 class Change:
-    """A flip of one subject, with the words of the sample that caused it."""
+    """Describes a flip of one subject. `cause` is the message of the sample that triggered it."""
 
     subject: str
     before: str
@@ -55,7 +55,7 @@ class Change:
 
 
 def step(standing: Standing | None, sample: Sample, now: datetime, patience: int) -> tuple[Standing, Change | None]:
-    """The standing after one more sample. `patience`: how many samples have to agree, at least 1."""
+    """Applies one sample. `patience` is the number of samples that must agree, at least 1."""
     if standing is None:
         return _first(sample, now, patience)
     recent = (*standing.recent, sample.state)[-patience:]
@@ -70,7 +70,7 @@ def step(standing: Standing | None, sample: Sample, now: datetime, patience: int
 
 
 def _first(sample: Sample, now: datetime, patience: int) -> tuple[Standing, Change | None]:
-    """What is bad at first sight is unknown until the next samples confirm it, unless it is certain."""
+    """A bad first sample gives UNKNOWN until later ones confirm it, unless it is certain."""
     is_news = sample.certain and SEVERITY[sample.state] > SEVERITY[UNKNOWN]
     state = sample.state if is_news or sample.state == OK or patience == 1 else UNKNOWN
     change = Change(sample.subject, UNKNOWN, state, sample.words) if is_news else None
@@ -78,7 +78,7 @@ def _first(sample: Sample, now: datetime, patience: int) -> tuple[Standing, Chan
 
 
 def agreed(state: str, recent: Sequence[str], patience: int) -> str:
-    """The state as far as the last `patience` samples agree; as it is while there are fewer."""
+    """Moves the state as far as the last `patience` samples agree, once there are that many."""
     if len(recent) < patience:
         return state
     best, worst = min(recent, key=SEVERITY.__getitem__), max(recent, key=SEVERITY.__getitem__)
@@ -88,7 +88,7 @@ def agreed(state: str, recent: Sequence[str], patience: int) -> str:
 def judge(
     standings: Mapping[str, Standing], samples: Iterable[Sample], now: datetime, patience: int
 ) -> tuple[dict[str, Standing], list[Change]]:
-    """One step of every subject of a check. A subject without a sample is gone: it has no standing any more."""
+    """Applies one sample to each subject of a check, and drops the subjects that have none."""
     after, changes = {}, []
     for sample in samples:
         after[sample.subject], change = step(standings.get(sample.subject), sample, now, patience)
@@ -98,7 +98,7 @@ def judge(
 
 
 def worst(states: Iterable[str]) -> str:
-    """The worst of them; UNKNOWN of none."""
+    """Returns the worst state, or UNKNOWN if there is none."""
     return max(states, key=SEVERITY.__getitem__, default=UNKNOWN)
 
 

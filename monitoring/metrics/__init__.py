@@ -1,1 +1,1 @@
-"""The metrics of the whole cluster: collected from the nodes and the programs around them, and compared over time."""
+"""Collects the metrics of the nodes and the other programs, and compares them over time."""

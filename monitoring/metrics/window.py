@@ -1,4 +1,4 @@
-"""Two sets of samples and the time between them: current values, rates and percentiles, as PromQL would give them.
+"""Computes current values, rates and percentiles from two sets of samples, as PromQL would.
 
     window = Window(samples_now, samples_a_minute_ago, 60.0)
     window.values("txstore_replica_lag_entries", by=("node", "group"))
@@ -35,7 +35,7 @@ class Window:
         where: Mapping[str, str] | None = None,
         merge: Callable[[Iterable[float]], float] = max,
     ) -> Found:
-        """The values of a gauge now. `merge` puts together what differs only in other labels than `by`."""
+        """Returns a gauge's current values. `merge` combines the series that have the same `by` labels."""
         groups = defaultdict[Labels, list[float]](list)
         for labels, value in self._now.get(name, {}).items():
             if _fits(labels, where):
@@ -59,14 +59,14 @@ class Window:
         return dict(sums)
 
     def rates(self, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None) -> Found:
-        """The growth of a counter in each second."""
+        """Returns a counter's growth per second."""
         return {labels: grown / self.seconds for labels, grown in self.increases(name, by, where).items()}
 
     def quantiles(
         self, share: float, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None
     ) -> Found:
-        """The value below which that share (0 to 1) of a histogram's observations in the window lies, interpolated
-        within its bucket as by `histogram_quantile`. Where nothing was observed there is no value."""
+        """Returns a histogram's quantile (`share` from 0 to 1) over the window, interpolated like `histogram_quantile`.
+        Series without observations are omitted."""
         groups = defaultdict[Labels, list[tuple[float, float]]](list)
         for labels, grown in self.increases(f"{name}_bucket", (*by, "le"), where).items():
             bound = dict(labels)["le"]

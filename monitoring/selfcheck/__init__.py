@@ -1,1 +1,1 @@
-"""The self-check: workloads on a live cluster, and the verdict of a checker on what their clients were told."""
+"""Runs workloads on a live cluster, and checks that their history is strictly serializable."""

@@ -1,7 +1,7 @@
-"""One self-check: the workloads on a live cluster for a while, then the verdict on each of their histories.
+"""Runs the workloads on a live cluster for a while, and then checks the history of each.
 
-*Invariants*: a workload whose history shows nothing (no transaction happened, or it could not be carried out) is
-unknown, never ok. Whatever happens, the scratch tables are dropped as far as the cluster lets them.
+*Invariants*: a workload that committed nothing or could not run is unknown, never ok. The scratch tables are always
+dropped if the cluster allows it.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload for workload in (ListAppend, Bank, Register, LongFork, CausalReverse, WriteSkew, Predicate)
 }
 OUTCOMES = (HAPPENED, DID_NOT_HAPPEN, MAY_HAVE_HAPPENED)
-LOOK_S, PAUSE_S, TELL_EVERY_S = 30.0, 0.05, 0.5
+LOOK_S, PAUSE_S, PROGRESS_EVERY_S = 30.0, 0.05, 0.5
 MOST_ANOMALIES = 20
 MOST_S, MOST_CLIENTS = 3600, 32
 
-Tell = Callable[[float, int], None]
-"""Told (seconds since the beginning, transactions begun so far) while the workloads run."""
+Progress = Callable[[float, int], None]
+"""Receives (elapsed seconds, transactions begun so far) while the workloads run."""
 
 
 def say_nothing(seconds: float, begun: int) -> None:
-    """For who wants to be told nothing."""
+    """Ignores progress reports."""
 
 
 @dataclass(frozen=True)
 class Wishes:
-    """`clients`: threads of each workload. ValueError for what cannot be wished."""
+    """Holds a run's options, and raises ValueError for invalid ones. `clients` is the threads per workload."""
 
     seconds: float = 10.0
     clients: int = 3
@@ -65,12 +65,12 @@ class Wishes:
         if unknown := [name for name in self.workloads if name not in WORKLOADS]:
             raise ValueError(f"no workload is called {unknown[0]!r}; there are {', '.join(WORKLOADS)}")
         if not self.workloads or len(set(self.workloads)) < len(self.workloads):
-            raise ValueError("each workload is named once, and at least one is")
+            raise ValueError("name at least one workload, and none twice")
 
 
 @dataclass(frozen=True)
 class Finding:
-    """What one workload showed. `words`: one line; `anomalies`: each in lines."""
+    """Holds one workload's result. `words` is one line, and each of the `anomalies` has several."""
 
     workload: str
     state: str
@@ -82,7 +82,7 @@ class Finding:
 
 
 class Player:
-    """One workload with its clients; the last of them reads at the end what the others did."""
+    """Runs one workload with its clients. An extra client reads the final state."""
 
     def __init__(self, cluster: Cluster, scratch: Scratch, workload: Workload, clients: int) -> None:
         self.workload, self.recorder = workload, Recorder()
@@ -93,16 +93,16 @@ class Player:
         self.error: Exception | None = None
 
     def play(self, session: Session, ends_at: float) -> None:
-        """Until that time; what is no error of the store ends it, and is told with the finding."""
+        """Runs until `ends_at`. Any error other than a StoreError stops the workload and appears in the finding."""
         try:
             while time.monotonic() < ends_at and self.error is None:
-                with suppress(StoreError):  # rows that are not there yet: the next turn asks again
+                with suppress(StoreError):  # the rows are not there yet, so the next step retries
                     self.workload.step(session)
         except Exception as error:
             self.error = error
 
     def look(self) -> None:
-        """Read the newest groups."""
+        """Reads the newest groups of rows."""
         deadline = time.monotonic() + LOOK_S
         try:
             for group in range(max(0, self.workload.group - 1), self.workload.group + 1):
@@ -116,8 +116,8 @@ class Player:
         happened, did_not, unknown = (sum(txn.outcome == outcome for txn in history) for outcome in OUTCOMES)
 
         def found(state: str, words: str, anomalies: Sequence[Anomaly] = ()) -> Finding:
-            told = [str(each) for each in anomalies]
-            return Finding(self.workload.name, state, words, happened, did_not, unknown, told)
+            texts = [str(each) for each in anomalies]
+            return Finding(self.workload.name, state, words, happened, did_not, unknown, texts)
 
         if self.error is not None:
             return found(UNKNOWN, f"was not carried out: {self.error}")
@@ -130,8 +130,8 @@ class Player:
         return found(OK, "no anomaly")
 
 
-def run(cluster: Cluster, wishes: Wishes, tell: Tell = say_nothing) -> list[Finding]:
-    """The finding of each workload. StoreError if the cluster does not even let the tables be made."""
+def run(cluster: Cluster, wishes: Wishes, progress: Progress = say_nothing) -> list[Finding]:
+    """Returns each workload's finding. Raises StoreError if the tables cannot be created."""
     scratch = Scratch(cluster)
     try:
         scratch.drop_what_others_left()
@@ -139,7 +139,7 @@ def run(cluster: Cluster, wishes: Wishes, tell: Tell = say_nothing) -> list[Find
         for name in wishes.workloads:
             scratch.make(WORKLOADS[name].tables)
             players.append(Player(cluster, scratch, WORKLOADS[name](scratch), wishes.clients))
-        _play(players, wishes.seconds, tell)
+        _play(players, wishes.seconds, progress)
         for player in players:
             player.look()
         return [player.finding() for player in players]
@@ -148,8 +148,8 @@ def run(cluster: Cluster, wishes: Wishes, tell: Tell = say_nothing) -> list[Find
             scratch.drop()
 
 
-def _play(players: list[Player], seconds: float, tell: Tell) -> None:
-    """All clients at once; returns when the last of them has its answer."""
+def _play(players: list[Player], seconds: float, progress: Progress) -> None:
+    """Runs all clients at once, until the last one has its answer."""
     begun = time.monotonic()
     threads = [
         threading.Thread(target=player.play, args=[session, begun + seconds], daemon=True)
@@ -159,8 +159,8 @@ def _play(players: list[Player], seconds: float, tell: Tell) -> None:
     for thread in threads:
         thread.start()
     while any(thread.is_alive() for thread in threads):
-        threads[-1].join(TELL_EVERY_S)
-        tell(time.monotonic() - begun, sum(len(player.recorder.history) for player in players))
+        threads[-1].join(PROGRESS_EVERY_S)
+        progress(time.monotonic() - begun, sum(len(player.recorder.history) for player in players))
 
 
 def worst_of(findings: Iterable[Finding]) -> str:

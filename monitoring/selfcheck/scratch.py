@@ -1,9 +1,9 @@
-"""The tables of one run, and what each operation of a history is as SQL on them.
+"""Manages the tables of one run, and translates a history's operations to SQL.
 
-Their names begin with `txstore_selfcheck_`, the time of the run and a random part: runs at the same time do not meet.
-They are dropped at the end; those of a run that could not do so are dropped by a later one, when they are KEPT_S old.
+A table's name has the prefix `txstore_selfcheck_`, the run's time and a random part, so concurrent runs do not collide.
+A run drops its own tables, and those that other runs left more than KEPT_S ago.
 
-*Invariant*: rows that workloads need are inserted at most once, however often that is tried.
+*Invariant*: a workload's initial rows are inserted at most once, however often that is retried.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FORMS = {
     "accounts": "book BIGINT, id BIGINT, balance BIGINT NOT NULL CHECK (balance >= 0), PRIMARY KEY (book, id)",
     "ledger": "book BIGINT, id BIGINT, source BIGINT, target BIGINT, amount BIGINT, PRIMARY KEY (book, id)",
 }
-SPREAD = ("sets", "accounts", "ledger")  # by the second column of their key, so that one group lies on many shards
+SPREAD = ("sets", "accounts", "ledger")  # sharded by the second key column, so that a group spans many shards
 SQL = {
     APPEND: "UPDATE {} SET items = items || $1 WHERE id = $2",
     LIST: "SELECT items FROM {} WHERE id = $1",
@@ -44,7 +44,7 @@ EXCHANGE = "UPDATE {} SET value = $1 WHERE id = $2 AND value = $3"
 
 
 class Place(NamedTuple):
-    """A key of a history: a row of a table by its id, or a group of rows of it."""
+    """A history's key identifies one row of a table, or a group of rows."""
 
     table: str
     number: int
@@ -54,7 +54,7 @@ class Place(NamedTuple):
 
 
 class Scratch:
-    """The tables of one run: each is named by its last part, as in `Place`."""
+    """Manages the tables of one run. Callers name a table by its suffix, as in `Place`."""
 
     def __init__(self, cluster: Cluster, now_s: float | None = None) -> None:
         self.cluster = cluster
@@ -65,7 +65,7 @@ class Scratch:
         return self.run + table
 
     def make(self, tables: dict[str, str]) -> None:
-        """Tables by name and form (FORMS)."""
+        """Creates tables, given as a mapping from name to a key of FORMS."""
         for table, form in tables.items():
             spread = " SHARD BY (id)" if form in SPREAD else ""
             self._made.append(table)
@@ -76,7 +76,7 @@ class Scratch:
             patiently(self.cluster, f"DROP TABLE IF EXISTS {self.name(table)}")
 
     def drop_what_others_left(self) -> None:
-        """Tables of runs that ended without doing so."""
+        """Drops the old tables of runs that could not clean up."""
         oldest = time.time() - KEPT_S
         for table in self.cluster.tables(after=PREFIX, timeout=DDL_S):
             match = NAME.fullmatch(table.name)
@@ -100,12 +100,12 @@ class Scratch:
         return Statement(sql, [place.number], -1 if operation.kind == SCAN else 1)
 
     def exchange(self, place: Place, old: int, new: int) -> Statement:
-        """Writes a register that has the value `old`."""
+        """Returns a compare-and-set that writes the register only if its value is `old`."""
         return Statement(EXCHANGE.format(self.name(place.table)), [new, place.number, old], 1)
 
 
 def read(operation: Operation, result: Result) -> Operation:
-    """The operation with what it read; a write as it is."""
+    """Fills in the value that a read returned. A write is returned unchanged."""
     rows: list[list[Any]] = result.rows
     if operation.kind == LIST:
         return operation._replace(value=tuple(map(int, rows[0][0].split())))
@@ -117,17 +117,17 @@ def read(operation: Operation, result: Result) -> Operation:
 
 
 class Supply:
-    """Rows of a table that are there before a workload comes to them, inserted in batches."""
+    """Inserts a table's initial rows in batches, ahead of the workload."""
 
     def __init__(self, scratch: Scratch, table: str, columns: str, rows: str, batch: int = 200) -> None:
-        """`rows`: what is inserted for one number, with `{0}` for it."""
+        """`rows` is the VALUES text for one number, with `{0}` as its placeholder."""
         self._scratch, self._table, self._columns, self._rows, self._batch = scratch, table, columns, rows, batch
         self._lock = threading.Lock()
         self._filled = 0
         self._key = uuid4()
 
     def reach(self, number: int) -> None:
-        """Have the rows of all numbers below `number`; StoreError: not yet, ask again."""
+        """Ensures that the rows of all numbers below `number` exist. Retry after a StoreError."""
         with self._lock:
             while self._filled < number:
                 values = ", ".join(self._rows.format(each) for each in range(self._filled, self._filled + self._batch))
@@ -137,7 +137,7 @@ class Supply:
 
 
 def patiently(cluster: Cluster, sql: str) -> None:
-    """What may be done twice, until it is done; the last error after PATIENCE_S."""
+    """Retries an idempotent statement until it succeeds. Raises the last error after PATIENCE_S."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:

@@ -1,9 +1,9 @@
-"""A client of a workload: carries out transactions and keeps what it asked, was told, and when.
+"""Runs the transactions of one client, and records their operations, results and times.
 
-Whether something happened is as the client of the store says. What it does not know is settled by a fence, where the
-transaction has an id; what then is still unknown stays so, and the checker takes it for both.
+An unknown outcome is resolved with a fence if the transaction has an id. If it stays unknown, the checker allows both
+outcomes.
 
-*Invariant*: a transaction is kept before the client asks for its next one, under one clock for all clients.
+*Invariant*: a transaction is recorded before its client begins the next one, and all clients use one clock.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ CALL_S = 5.0
 
 
 class WrongRequest(Exception):
-    """The store takes a request of a workload for wrong: a fault of one of them, and not of the weather."""
+    """The store rejected a workload's request as invalid. That is a bug in one of them, not a transient fault."""
 
 
 class Recorder:
-    """The history of one workload, of all its clients."""
+    """Records the history of all clients of one workload."""
 
     def __init__(self) -> None:
         self.history: list[Transaction] = []
@@ -37,21 +37,21 @@ class Recorder:
         self._given = 0
 
     def begin(self, process: str, operations: list[Operation]) -> Transaction:
-        """Its outcome is unknown until it is told."""
+        """Records a new transaction, whose outcome is unknown until it ends."""
         with self._lock:
             now = time.monotonic_ns()
             self.history.append(Transaction(len(self.history), process, operations, UNKNOWN, now, now))
             return self.history[-1]
 
     def value(self) -> int:
-        """One that comes once."""
+        """Returns a value that has not been used before."""
         with self._lock:
             self._given += 1
             return self._given
 
 
 class Session:
-    """Used by one thread."""
+    """Each session belongs to one thread."""
 
     def __init__(self, cluster: Cluster, scratch: Scratch, recorder: Recorder, process: str, rng: Random) -> None:
         self.cluster, self.scratch, self.recorder, self.process, self.rng = cluster, scratch, recorder, process, rng
@@ -65,8 +65,8 @@ class Session:
         statements: Sequence[Statement] | None = None,
         told: Callable[[list[Result]], list[Operation]] | None = None,
     ) -> list[Result] | None:
-        """All operations in one request; the results, None if there are none. `statements`: others than those that the
-        operations are by themselves; `told` then gives the operations with what was read."""
+        """Runs all operations in one request, and returns the results or None. Custom `statements` replace the default
+        SQL, and `told` then converts their results to operations."""
         entry = self.recorder.begin(self.process, list(operations))
         asked = statements or [self.scratch.statement(operation) for operation in operations]
         steps = [(each.sql, each.params, each.expect_rows) for each in asked]
@@ -85,7 +85,7 @@ class Session:
         return reply.results
 
     def interactive(self, work: Callable[[Open], Any]) -> None:
-        """`work` in an interactive transaction, again while that is lost; each attempt is kept as one of its own."""
+        """Runs `work` in an interactive transaction with retries. Each attempt is recorded as its own transaction."""
         attempts: list[Open] = []
 
         def attempt(txn: Interactive) -> None:
@@ -100,7 +100,7 @@ class Session:
         except StoreError as error:
             if attempts and attempts[-1].is_asked:
                 self._fail(attempts[-1].entry, error)
-            elif attempts:  # nobody has asked to commit it
+            elif attempts:  # no commit was requested
                 self._refuse_wrong(error)
                 self._end(attempts[-1].entry, DID_NOT_HAPPEN)
         else:
@@ -123,7 +123,7 @@ class Session:
 
     def _refuse_wrong(self, error: StoreError) -> None:
         if isinstance(error, BadRequest):
-            raise WrongRequest(f"{self.process} was told: {error}") from error
+            raise WrongRequest(f"{self.process} got the error: {error}") from error
 
     def _end(self, entry: Transaction, outcome: str) -> None:
         entry.ended = time.monotonic_ns()
@@ -131,7 +131,7 @@ class Session:
 
 
 class Open:
-    """One attempt of an interactive transaction."""
+    """Records one attempt of an interactive transaction."""
 
     def __init__(self, session: Session, txn: Interactive) -> None:
         self._session, self._txn = session, txn
@@ -139,7 +139,7 @@ class Open:
         self.is_asked = False
 
     def do(self, *operations: Operation) -> list[Any]:
-        """The operations, in one round trip; the values that they read or wrote."""
+        """Runs the operations in one round trip, and returns the values that they read or wrote."""
         scratch, place = self._session.scratch, len(self.entry.operations)
         self.entry.operations += [each if each.kind in WRITES else each._replace(value=NOT_TOLD) for each in operations]
         results = self._txn.submit([scratch.statement(operation) for operation in operations])

@@ -1,10 +1,9 @@
-"""What a self-check means for the watch: a sample of each workload that it ran. Pure.
+"""Converts a self-check's findings to health samples, one per workload.
 
-An anomaly is FAIL, and certain: it comes with its proof. A run that could not be made is WARN: it says nothing about
-the store, but somebody has to know that nothing was judged, and no other check would tell.
+An anomaly is a certain FAIL, because it comes with a proof. A run that could not be made is WARN: it says nothing about
+the store, but no other check would report that nothing was tested.
 
-*Invariant*: only a later verdict of the same workload that finds no anomaly ends a failure, and its words say that
-there was one.
+*Invariant*: only a later clean verdict of the same workload ends a failure, and its message mentions the anomaly.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ PATIENCE = 1  # each verdict counts
 
 
 def samples(findings: Iterable[Finding], known: Known) -> list[Sample]:
-    """One of each finding. `known`: where the workloads stood before."""
+    """Returns one sample per finding. `known` has the workloads' previous standings."""
     return [_sample(each, each.workload in known and known[each.workload].state == FAIL) for each in findings]
 
 

@@ -1,7 +1,7 @@
-"""A self-check whose verdicts are kept, as rows of the admin.
+"""Runs a self-check and stores its verdicts for the admin.
 
-*Invariants*: a run leaves one row for each workload that was wished for, whatever became of it, and moves the standing
-of these workloads and no others. A verdict with an anomaly is never deleted.
+*Invariants*: a run stores one row per requested workload, whatever happens, and changes only the standings of those
+workloads. A verdict with an anomaly is never deleted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from monitoring.checks.rules import SELF_CHECK
 from monitoring.checks.verdicts import FAIL, UNKNOWN
 from monitoring.models import Flip, SelfCheck
 from monitoring.selfcheck import standing
-from monitoring.selfcheck.run import WORKLOADS, Finding, Tell, Wishes, run, say_nothing
+from monitoring.selfcheck.run import WORKLOADS, Finding, Progress, Wishes, run, say_nothing
 from nodes.client import Cluster
 from nodes.errors import StoreError
 
@@ -30,20 +30,20 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Kept:
-    """What a run found, and the flips that it led to."""
+    """Holds a run's findings and the flips that they caused."""
 
     findings: list[Finding]
     flips: list[Flip]
 
 
-def run_and_keep(cluster: Callable[[], Cluster], wishes: Wishes, run_id: str, tell: Tell = say_nothing) -> Kept:
-    """A run, kept. A `cluster` that there is not, or that does not answer, leaves all of it unknown, as does any other
-    failure. A run that was kept already (its message was delivered twice) is not made again, and has found nothing."""
+def run_and_keep(cluster: Callable[[], Cluster], wishes: Wishes, run_id: str, progress: Progress = say_nothing) -> Kept:
+    """Runs and stores a self-check. A missing or silent cluster, or any other failure, makes all workloads unknown. A
+    run that is already stored, because its task was delivered twice, is skipped and returns nothing."""
     if SelfCheck.objects.filter(run=run_id).exists():
         return Kept([], [])
     after = record.last_id(SELF_CHECK)
     at, begun = timezone.now(), time.monotonic()
-    findings = _found(cluster, wishes, tell)
+    findings = _found(cluster, wishes, progress)
     for finding in findings:
         if finding.state == FAIL:
             logger.error("self-check: %s: %s\n%s", finding.workload, finding.words, "\n".join(finding.anomalies))
@@ -51,17 +51,17 @@ def run_and_keep(cluster: Callable[[], Cluster], wishes: Wishes, run_id: str, te
 
 
 def keep_refusal(error: Exception, run_id: str) -> list[Flip]:
-    """No workload was run, for what was wished makes no sense; the flips that this leads to."""
+    """Records that invalid options prevented the run, and returns the flips."""
     logger.error("the self-check cannot run: %s", error)
     return keep(_not_carried_out(WORKLOADS, error), timezone.now(), 0, run_id)
 
 
-def _found(cluster: Callable[[], Cluster], wishes: Wishes, tell: Tell) -> list[Finding]:
+def _found(cluster: Callable[[], Cluster], wishes: Wishes, progress: Progress) -> list[Finding]:
     try:
-        return run(cluster(), wishes, tell)
+        return run(cluster(), wishes, progress)
     except StoreError as error:
         return _not_carried_out(wishes.workloads, error)
-    except Exception as error:  # a bug of ours must not leave the last verdict standing as if nothing had been
+    except Exception as error:  # a bug must not leave the previous verdict in place unnoticed
         logger.exception("the self-check broke off")
         return _not_carried_out(wishes.workloads, f"{type(error).__name__}: {error}")
 
@@ -71,7 +71,7 @@ def _not_carried_out(workloads: Iterable[str], why: Exception | str) -> list[Fin
 
 
 def keep(findings: list[Finding], at: datetime, took_ms: int, run_id: str, after: int = 0) -> list[Flip]:
-    """The verdicts, and where the workloads stand from then on; the flips. `after`: the last result before the run."""
+    """Stores the verdicts, updates the standings and returns the flips. `after` is as in `record.Run`."""
     with transaction.atomic():
         for finding in findings:
             found = {
@@ -94,5 +94,5 @@ def keep(findings: list[Finding], at: datetime, took_ms: int, run_id: str, after
 
 
 def thin(now: datetime) -> int:
-    """Delete verdicts that are too old, but for those with an anomaly; how many."""
+    """Deletes old verdicts without an anomaly, and returns their number."""
     return SelfCheck.objects.filter(at__lt=now - KEPT).exclude(state=FAIL).delete()[0]

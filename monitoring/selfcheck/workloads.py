@@ -1,7 +1,7 @@
-"""What the clients of a self-check do: Jepsen's workloads, each on tables of its own.
+"""Defines Jepsen's workloads for the self-check, each on its own tables.
 
-A workload draws transactions on a few rows at a time, so that they meet, and goes on to other rows after a while, so
-that lists and groups stay short. All that is to be judged is in the history.
+A workload concentrates on a few rows so that transactions conflict, and then moves on to the next group so that lists
+and sets stay short. The history contains everything that the checker needs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from monitoring.selfcheck.session import Open, Session
 
 
 class Workload(ABC):
-    """`tables`: name and form (scratch.FORMS). `turns`: transactions until it goes on to the next group of rows."""
+    """`tables` maps names to keys of scratch.FORMS. `turns` is the number of transactions per group of rows."""
 
     name: str
     tables: dict[str, str]
@@ -24,11 +24,11 @@ class Workload(ABC):
 
     def __init__(self, scratch: Scratch) -> None:
         self.scratch = scratch
-        self.group = -1  # the newest that has its rows
+        self.group = -1  # the newest group whose rows exist
         self._drawn = count()
 
     def step(self, session: Session) -> None:
-        """One transaction, or a few; StoreError: the rows for it are not there yet, ask again."""
+        """Runs one transaction or a few. After a StoreError the rows do not exist yet, and the caller retries."""
         group = next(self._drawn) // self.turns
         self.reach(group + 1)
         self.group = max(self.group, group)
@@ -36,23 +36,23 @@ class Workload(ABC):
 
     @abstractmethod
     def reach(self, end: int) -> None:
-        """Have the rows of all groups below `end`; StoreError: not yet."""
+        """Ensures that the rows of all groups below `end` exist, or raises StoreError."""
 
     @abstractmethod
     def draw(self, session: Session, group: int) -> None:
-        """Draw a transaction and carry it out."""
+        """Runs a random transaction."""
 
     @abstractmethod
     def look(self, session: Session, group: int) -> bool:
-        """Read all of a group, which shows what is not read yet; False: there was no answer."""
+        """Reads a whole group, to reveal writes that no client has read yet. Returns False without an answer."""
 
     def broken(self) -> list[Anomaly]:
-        """What is wrong besides what the checker finds."""
+        """Returns violations that the checker cannot find."""
         return []
 
 
 class OfRows(Workload):
-    """On lists or registers, `size` to a group."""
+    """Works on lists or registers, with `size` of them per group."""
 
     size = 3
     columns, first = "id, value", "({0}, NULL)"
@@ -74,10 +74,10 @@ class OfRows(Workload):
 
 
 class OfSets(Workload):
-    """On sets, one of each table to a group."""
+    """Works on sets. Each group has one set in each table."""
 
     def reach(self, end: int) -> None:
-        """Rows come with the transactions."""
+        """Does nothing, because the transactions insert the rows."""
 
     def places(self, group: int) -> list[Place]:
         return [Place(table, group) for table in self.tables]
@@ -87,7 +87,7 @@ class OfSets(Workload):
 
 
 class ListAppend(OfRows):
-    """Transactions of up to four appends and reads, in one request or interactive."""
+    """Runs up to four appends and reads per one-shot or interactive transaction."""
 
     name, tables = "list-append", {"lists": "lists"}
     columns, first = "id, items", "({0}, '')"
@@ -113,7 +113,7 @@ class ListAppend(OfRows):
 
 
 class Register(ListAppend):
-    """The same with registers, and writes of a value on the condition of another one."""
+    """Works like ListAppend on registers, and adds compare-and-set."""
 
     name, tables = "register", {"registers": "registers"}
     columns, first = OfRows.columns, OfRows.first
@@ -133,7 +133,7 @@ class Register(ListAppend):
 
 
 class LongFork(OfRows):
-    """Each register is written once; readers of all of a group must agree on who was first."""
+    """Writes single registers. Readers of a whole group must all see the writes in the same order."""
 
     name, tables = "long-fork", {"fork": "registers"}
     turns = 8
@@ -147,7 +147,7 @@ class LongFork(OfRows):
 
 
 class WriteSkew(OfRows):
-    """Two registers: each transaction reads both and writes one."""
+    """Each transaction reads two registers and writes one."""
 
     name, tables = "write-skew", {"skew": "registers"}
     size, turns = 2, 6
@@ -163,7 +163,7 @@ class WriteSkew(OfRows):
 
 
 class CausalReverse(OfSets):
-    """Blind inserts into two tables, and reads of both: whoever sees a later row must see an earlier one."""
+    """Inserts blindly into two tables and reads both. A reader that sees a later row must see the earlier ones."""
 
     name, tables = "causal-reverse", {"reverse_a": "sets", "reverse_b": "sets"}
     turns = 30
@@ -177,8 +177,8 @@ class CausalReverse(OfSets):
 
 
 class Predicate(OfSets):
-    """Adya's G2: whoever finds no row of its group in two tables inserts one, so no group ever has two. Of one table a
-    group lies on many shards, of the other on one."""
+    """Tests Adya's G2. A transaction inserts a row only if its group has none in either table, so no group may get two.
+    In one table a group spans many shards, and in the other it is on one."""
 
     name, tables = "predicate", {"predicate_a": "sets", "predicate_b": "sets of one shard"}
     turns = 6

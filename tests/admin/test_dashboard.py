@@ -40,7 +40,7 @@ def test_aborts_are_listed_by_cause_most_frequent_first() -> None:
         return next(str(tile["words"]) for tile in picture(**changes)["tiles"] if tile["kind"] == "aborted")
 
     aborts = {"constraint": 1, "timed_out": 7, "wounded": 7}
-    assert words(aborts=aborts).endswith("; since the nodes began: 7 timed out, 7 wounded, 1 constraint")
+    assert words(aborts=aborts).endswith("; since the nodes started: 7 timed out, 7 wounded, 1 constraint")
     assert "since" not in words(aborts={})
 
 
@@ -54,7 +54,7 @@ def test_each_replica_shows_its_state() -> None:
 
 
 def test_only_a_significant_lag_is_highlighted() -> None:
-    lag = dashboard.LAG_WORTH_TELLING
+    lag = dashboard.LAG_HIGHLIGHTED
     shown = picture(groups=[group("s1", 1, 7, n2={"lag": lag - 1}, n3={"lag": lag})])
     assert [cell["kind"] for cell in shown["groups"][0]["cells"]] == ["leader", "ok", "behind"]
 

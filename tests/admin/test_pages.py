@@ -95,7 +95,7 @@ def test_the_cluster_page_reports_a_silent_node_and_a_silent_cluster(
     text = text_of(admin_client.get("/admin/cluster/live/"))
     assert "The cluster has not answered since" in text
     assert "no node answers: refused" in text
-    assert "Below is what was seen last." in text
+    assert "The last known state is shown below." in text
 
 
 def test_the_page_says_when_the_cluster_is_not_founded_yet(admin_client: Client, cluster: FakeCluster) -> None:

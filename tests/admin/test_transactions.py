@@ -166,7 +166,7 @@ def test_a_read_only_commit_shows_confirmations_and_no_log_record() -> None:
     shown = shown_of(steps=[released], fate=Fate(TXN, "committed", "happened", 0, "it changed nothing"))
     (shard,) = shown["shards"]
     assert (shard["vote"], shard["end"]) == ("yes, without an entry: it only read", "released")
-    assert shown["decision"] == "commit, of what changed nothing: no log has a record of it"
+    assert shown["decision"] == "commit; it changed nothing, so no log has a record of it"
     assert ("Reason", "it changed nothing") in shown["facts"]
 
 

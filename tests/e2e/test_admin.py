@@ -217,7 +217,7 @@ def test_the_open_page_reports_a_killed_node_within_15_s_and_then_its_return(
     window.shoot("killed")
     cluster.start(2)
     expect(window.page.get_by_text("n2 has not answered since")).to_have_count(0)
-    expect(window.page.get_by_text(f"n2 took part (boot {life + 1})")).to_be_visible()
+    expect(window.page.get_by_text(f"n2 started (boot {life + 1})")).to_be_visible()
     cluster.wait_ready()
     assert window.page.evaluate("window.stayed")
     assert (window.errors, window.foreign) == ([], [])
@@ -253,7 +253,7 @@ def test_a_silent_cluster_is_reported_with_its_last_known_state(window: Window, 
     for node in cluster.numbers:
         cluster.kill(node)
     expect(window.page.get_by_text("The cluster has not answered since")).to_be_visible()
-    expect(window.page.get_by_text("Below is what was seen last.")).to_be_visible()
+    expect(window.page.get_by_text("The last known state is shown below.")).to_be_visible()
     assert window.page.locator(".tx-groups tbody tr").count() == 10
     window.shoot("silent")
     for node in cluster.numbers:

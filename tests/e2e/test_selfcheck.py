@@ -80,7 +80,7 @@ def test_it_reports_each_workload_and_drops_its_tables(said: Said, web: WebServe
     assert said.text.count("no anomaly") == 7
     assert said.text.rstrip().endswith("The clients' history is strictly serializable.")
     with local_cluster.client() as client:
-        assert [table.name for table in client.tables() if table.name.startswith("selfcheck")] == []
+        assert [table.name for table in client.tables() if table.name.startswith("txstore_selfcheck_")] == []
     assert (said.health["state"], said.health["enabled"], len(said.health["subjects"])) == ("ok", False, 7)
     verdicts = json.loads(
         web.manage("shell", "-v", "0", "-c", "import json; from monitoring.models import SelfCheck;"

@@ -171,7 +171,7 @@ def test_up_prints_a_working_command_restarts_nodes_and_runs_again(home, start):
     killed = node_pid(home, 2)
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: node_pid(home, 2) not in (0, killed))
-    wait_for_line(home.log_file("worker"), "node_answers n2: ok -> warn: n2 ended and began life 2")
+    wait_for_line(home.log_file("worker"), "node_answers n2: ok -> warn: n2 restarted (boot 2)")
     wait_for_line(home.log_file("worker"), "node_answers n2: warn -> ok: n2 answers")
     assert first.end(signal.SIGINT) == 0
     assert first.pids() == []

@@ -1,4 +1,4 @@
-"""Wide statuses as a cluster would give them (nodes/reports/status.py), made up piece by piece."""
+"""Builds fake cluster statuses in the form of nodes/reports/status.py."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ CLOCK_MS = 1_700_000_000_000
 
 
 def forget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This process has never looked at a cluster, and will ask anew each time."""
+    """Resets what this process knows about the cluster, and disables caching."""
     monkeypatch.setattr(collect, "FRESH_S", -1.0)
     monkeypatch.setattr(collect, "_last", None)
     monkeypatch.setattr(health, "ages", Ages())
 
 
 def node(number: int, *, up: bool = True, **facts: Any) -> dict[str, Any]:
-    """One node; one that is not up tells nothing of itself."""
-    told = {"boot": 1, "free_bytes": 50 * GIB, "clock_ahead_ms": 0}
+    """Returns one node. A node that is down reports no facts."""
+    reported = {"boot": 1, "free_bytes": 50 * GIB, "clock_ahead_ms": 0}
     since_ms = CLOCK_MS - 14_000
     if not up:
-        told = dict.fromkeys(told)
+        reported = dict.fromkeys(reported)
     address = f"127.0.0.1:{7100 + number}"
     error = "" if up else "did not answer"
     return {
@@ -36,7 +36,7 @@ def node(number: int, *, up: bool = True, **facts: Any) -> dict[str, Any]:
         "up": up,
         "error": error,
         "since_ms": since_ms,
-        **told,
+        **reported,
         **facts,
     }
 
@@ -49,7 +49,7 @@ def group(
     stopped: Mapping[int, str] | None = None,
     learners: Sequence[int] = (),
 ) -> dict[str, Any]:
-    """One group with a replica on each of `nodes`; the `learners` among them do not vote."""
+    """Returns a group with a replica on each of `nodes`. The `learners` among them do not vote."""
     lags, stopped = lags or {}, stopped or {}
     replicas = [{"node": each, "lag": lags.get(each, 0), "stopped": stopped.get(each, "")} for each in nodes]
     members = [each for each in nodes if each not in learners]
@@ -62,7 +62,7 @@ def status(
     in_doubt: dict[str, int] | None = None,
     gone: Sequence[int] = (),
 ) -> dict[str, Any]:
-    """A healthy cluster of three nodes, but for what is named."""
+    """Returns a healthy cluster of three nodes, except for the given parts."""
     return {
         "clock_ms": CLOCK_MS,
         "gone": list(gone),

@@ -1,4 +1,4 @@
-"""The watch on a database of its own, and a cluster that says what the test tells it to."""
+"""Provides a fake cluster whose answers each test can set."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ answers: dict[str, Any] = {}
 
 
 class FakeCluster:
-    """Gives what is in `answers`, or raises it."""
+    """Returns or raises the entry in `answers`."""
 
     def status(self, wide: bool, timeout: float) -> Any:
         return self._answer("status")
@@ -36,7 +36,7 @@ def fake_cluster() -> FakeCluster:
 
 @pytest.fixture
 def told(settings: Any, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """What the cluster says: `told["status"]`, a healthy one unless it is changed; every question asks anew."""
+    """Returns the fake cluster's answers. `told["status"]` is healthy until a test changes it, and is never cached."""
     settings.STORE_CLIENT = f"{__name__}.fake_cluster"
     forget(monkeypatch)
     answers["status"] = status()

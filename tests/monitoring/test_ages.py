@@ -1,4 +1,4 @@
-"""Ages by two clocks, of which the wall clock may be set at any time."""
+"""Tests ages while the wall clock jumps."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ def ages(clock: Clock) -> Ages:
     return Ages(clock)
 
 
-def test_what_is_seen_first_is_as_old_as_the_wall_clock_says(ages: Ages, clock: Clock) -> None:
+def test_a_new_value_gets_its_age_from_the_wall_clock(ages: Ages, clock: Clock) -> None:
     assert ages.age_s("worker", "12:00", HOUR_S) == HOUR_S
     clock.now += 5
     assert ages.age_s("worker", "12:00", HOUR_S + 5) == HOUR_S + 5
 
 
 @pytest.mark.parametrize("set_by_s", [-HOUR_S, HOUR_S])
-def test_a_clock_that_is_set_ages_nothing(ages: Ages, clock: Clock, set_by_s: float) -> None:
+def test_a_clock_jump_does_not_change_an_age(ages: Ages, clock: Clock, set_by_s: float) -> None:
     ages.age_s("worker", "12:00", 2)
     clock.now += 3
     assert ages.age_s("worker", "12:00", 5 + set_by_s) == 5
 
 
-def test_what_has_changed_is_not_older_than_the_look_before(ages: Ages, clock: Clock) -> None:
+def test_a_changed_value_is_not_older_than_the_previous_look(ages: Ages, clock: Clock) -> None:
     ages.age_s("worker", "12:00", 2)
     clock.now += 3
     assert ages.age_s("worker", "12:04", HOUR_S) == 3, "the clock was set between the sign and the look"
@@ -48,11 +48,11 @@ def test_what_has_changed_is_not_older_than_the_look_before(ages: Ages, clock: C
     assert ages.age_s("worker", "12:05", 10) == 10
 
 
-def test_what_comes_from_the_future_is_new(ages: Ages) -> None:
+def test_a_value_from_the_future_has_age_zero(ages: Ages) -> None:
     assert ages.age_s("worker", "13:00", -HOUR_S) == 0
 
 
-def test_things_do_not_touch_each_other(ages: Ages, clock: Clock) -> None:
+def test_ages_are_independent_of_each_other(ages: Ages, clock: Clock) -> None:
     ages.age_s("worker", True, 9)
     clock.now += 1
     assert ages.age_s("beat", True) == 0

@@ -1,4 +1,4 @@
-"""The canary against a store that misbehaves in every way it must be ready for."""
+"""Runs the canary against a fake store with every failure that it must handle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TXN = "t" + "a" * 40
 
 
 class FakeStore:
-    """Keeps the canary's rows; `shards[row]` is where a row lives. `fails[sql]` is raised, one by one."""
+    """Keeps the canary's rows, each on `shards[row]`. A statement first raises the errors in `fails[sql]` in turn."""
 
     def __init__(self, shards: dict[int, str] | None = None) -> None:
         self.shards = shards or {row: f"s{row}" for row in range(1, ROWS + 1)}
@@ -140,7 +140,7 @@ def test_half_a_transaction_in_a_snapshot_fails(store):
     trial = Canary(store).run()
     assert (trial.state, trial.words) == (
         "fail",
-        "a snapshot of txstore_canary adds up to 1 instead of nothing",
+        "a snapshot of txstore_canary adds up to 1 instead of zero",
     )
 
 
@@ -155,7 +155,7 @@ def test_an_unknown_outcome_is_fenced_and_never_just_tried_again(store):
 @pytest.mark.parametrize(
     ("state", "words"), [("aborted", "fenced: it did not happen"), ("expired", "the answer was lost")]
 )
-def test_an_unknown_outcome_that_is_no_commit_fails(store, state, words):
+def test_an_unknown_outcome_fails_unless_the_fence_finds_a_commit(store, state, words):
     store.fails[MOVE] = [OutcomeUnknown("the answer was lost", transaction=TXN)]
     store.fate = Fate(TXN, state, "did_not_happen")
     with pytest.raises(StoreError, match=words):
@@ -170,7 +170,7 @@ def test_an_unknown_outcome_without_an_id_fails(store):
     assert store.fenced == []
 
 
-def test_what_did_not_happen_is_not_tried_again(store):
+def test_a_refused_transaction_is_not_retried(store):
     store.fails[MOVE] = [Unavailable("no quorum")]
     with pytest.raises(Unavailable):
         Canary(store).run()

@@ -1,4 +1,4 @@
-"""What the check of registered databases says of each condition."""
+"""Tests how the check of registered databases judges each condition."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def test_each_database_is_a_subject_and_without_one_all_is_well():
 
 
 @pytest.mark.parametrize(("places", "state"), [(0, FAIL), (24, WARN), (25, OK)])
-def test_too_few_places_for_prepared_transactions_are_told_with_the_line_to_set(places, state):
+def test_a_low_limit_on_prepared_transactions_is_reported_with_the_setting(places, state):
     (found,) = judged(Condition("billing", "", places))
     assert found.state == state
     assert ("set `max_prepared_transactions = 100` in its postgresql.conf" in found.words) == (state != OK)
 
 
 @pytest.mark.parametrize(("age_s", "state"), [(59, OK), (60, WARN), (600, FAIL)])
-def test_an_old_prepared_transaction_is_told_with_its_owner_and_what_to_do(age_s, state):
+def test_an_old_prepared_transaction_is_reported_with_its_owner_and_advice(age_s, state):
     (foreign,), (own,) = judged(holding("nightly", age_s)), judged(holding("txstore:abc:1:2:0", age_s))
     assert (foreign.state, own.state, foreign.value) == (state, state, age_s)
     if state != OK:
@@ -40,7 +40,7 @@ def test_an_old_prepared_transaction_is_told_with_its_owner_and_what_to_do(age_s
         assert "txstore ends it as soon as" in own.words
 
 
-def test_vacuum_that_is_held_back_is_told():
+def test_blocked_vacuum_is_reported():
     (found,) = judged(holding("nightly", 30, newer=10_000_000))
     assert found.state == WARN
     assert "vacuum of billing is held back" in found.words

@@ -1,4 +1,4 @@
-"""The one verdict, as a table: what is known, and what is said of it."""
+"""Tests the health verdict with a table of facts and expected results."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def judged(
     working_s: float = HOUR_S,
     silent_s: float | None = None,
 ) -> Verdict:
-    """`worker_s` and `beat_s`: the age of their signs of life, which they have given for `working_s`. `silent_s`: the
-    store has not answered for so long."""
+    """`worker_s` and `beat_s` are the ages of their signs of life, and both have run for `working_s`. The store has
+    been silent for `silent_s`."""
     ages_s = {"worker": worker_s, "beat": beat_s}
     samples = [at_work(name, age_s, watched_s) for name, age_s in ages_s.items()]
     programs = [Seen(each, working_s if each.state == OK else ages_s[each.subject] or 0.0) for each in samples]
@@ -137,7 +137,7 @@ CASES: dict[str, tuple[Verdict, str, bool, list[tuple[str, str]]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_is_known_makes_one_verdict(case: str) -> None:
+def test_each_set_of_facts_gives_its_verdict(case: str) -> None:
     verdict, state, serves, reasons = CASES[case]
     told = [(reason.check, reason.subject) for reason in verdict.reasons]
     assert (verdict.state, verdict.serves, told) == (state, serves, reasons)
@@ -148,7 +148,7 @@ def test_what_is_known_makes_one_verdict(case: str) -> None:
         assert reason.since <= NOW
 
 
-def test_what_is_too_old_is_not_ok_anywhere() -> None:
+def test_a_stale_result_is_never_ok() -> None:
     verdict = judged(STALE, beat_s=HOUR_S)
     assert {check: judged.state for check, judged in verdict.checks.items() if judged.state == OK} == {}
     (finding,) = verdict.checks["disk_space"].findings
@@ -162,11 +162,11 @@ def test_a_fault_began_when_it_was_seen_or_recorded_first() -> None:
     assert reason.headline == "n2 has not answered"
 
 
-def test_a_fault_that_is_over_says_what_it_waits_for() -> None:
+def test_a_recovery_says_that_it_awaits_confirmation() -> None:
     (reason,) = judged({"canary": of("canary", standings={CLUSTER: standing(FAIL, FAIL, OK)})}).reasons
     assert reason.words == "as it was recorded; the next results have to confirm it"
 
 
-def test_a_standing_from_the_future_is_of_a_clock_that_was_set_back() -> None:
+def test_a_standing_from_the_future_starts_now() -> None:
     known = of("canary", standings={CLUSTER: standing(FAIL, for_s=-HOUR_S)})
     assert judged({"canary": known}).since == NOW

@@ -1,4 +1,4 @@
-"""What the watch says of itself now: the worst counts, what is off does not, and silence is not health."""
+"""Tests overall health: the worst check counts, disabled ones do not, and a stale result is not healthy."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture(autouse=True)
 def _(told: dict[str, Any]) -> None:
-    """There is a cluster, and it is well."""
+    """Provides a healthy cluster."""
 
 
 def health_at(now: datetime, ages: Ages | None = None) -> dict[str, Any]:
-    """What a process says while worker and beat are at work. Without `ages` it looks for the first time."""
+    """Returns the health while the worker and beat run. Without `ages`, the process has just started."""
     for program in ("worker", "beat"):
         SignOfLife.objects.update_or_create(program=program, defaults={"at": now})
     with pytest.MonkeyPatch.context() as patch:
@@ -59,7 +59,7 @@ def task(name: str) -> PeriodicTask:
     return PeriodicTask.objects.get(args=json.dumps([name]))
 
 
-def test_a_new_home_is_unknown_until_it_has_been_looked_at():
+def test_a_new_home_is_unknown_until_the_checks_have_run():
     assert health_at(NOW)["state"] == "unknown"
     assert of("canary") == {
         "check": "canary",
@@ -76,7 +76,7 @@ def test_a_new_home_is_unknown_until_it_has_been_looked_at():
 
 
 @pytest.mark.usefixtures("all_ok")
-def test_all_is_as_bad_as_the_worst_check_that_is_switched_on():
+def test_overall_health_is_that_of_the_worst_enabled_check():
     assert health_at(NOW)["state"] == "ok"
     run("canary", "fail", 1)
     assert health_at(NOW + SECOND)["state"] == "fail"
@@ -89,7 +89,7 @@ def test_all_is_as_bad_as_the_worst_check_that_is_switched_on():
 
 
 @pytest.mark.usefixtures("all_ok")
-def test_a_self_check_counts_where_it_is_switched_on_and_its_anomalies_everywhere():
+def test_a_self_check_counts_when_enabled_and_its_anomalies_always():
     assert not of("self_check")["enabled"]
     run("self_check", "warn", 1)
     assert health_at(NOW)["state"] == "ok"
@@ -116,7 +116,7 @@ def test_a_check_that_is_switched_on_again_has_time_for_its_first_run():
     ages = Ages(lambda: passed_s[0])
 
     def state_after(seconds: int, canary: bool) -> str:
-        """While all others run, and the canary never does again."""
+        """Runs all checks except the canary, and returns the overall state."""
         PeriodicTask.objects.filter(pk=task("canary").pk).update(enabled=canary)
         passed_s[0] = float(seconds)
         for name in CHECKS.keys() - {"canary"}:
@@ -129,7 +129,7 @@ def test_a_check_that_is_switched_on_again_has_time_for_its_first_run():
 
 
 @pytest.mark.usefixtures("all_ok")
-def test_who_is_down_now_counts_before_a_check_has_seen_it(told):
+def test_a_dead_node_counts_before_a_check_has_seen_it(told):
     told["status"] = status(nodes=[node(1), node(2, up=False), node(3)])
     found = health_at(NOW)
     (reason,) = found["reasons"]
@@ -138,7 +138,7 @@ def test_who_is_down_now_counts_before_a_check_has_seen_it(told):
 
 
 @pytest.mark.usefixtures("all_ok")
-def test_results_of_before_the_clock_was_set_back_do_not_hide_the_new_ones():
+def test_results_from_before_the_clock_was_set_back_do_not_hide_new_ones():
     run("canary", "fail", 3_600)
     assert of("canary", NOW + 5 * SECOND)["at"] == NOW + 3_600 * SECOND
     run("canary", "ok", 5)
@@ -146,7 +146,7 @@ def test_results_of_before_the_clock_was_set_back_do_not_hide_the_new_ones():
 
 
 @pytest.mark.parametrize(("every_s", "limit_s"), [(1, 30), (5, 30), (60, 240)])
-def test_how_many_runs_may_be_missed(every_s, limit_s):
+def test_a_result_is_stale_after_four_missed_runs_and_at_least_30_s(every_s, limit_s):
     row = PeriodicTask(interval=IntervalSchedule(every=every_s, period="seconds"))
     assert stale_at(NOW, row) == NOW + limit_s * SECOND
 
@@ -163,7 +163,7 @@ def test_a_check_on_a_crontab_may_miss_as_many_runs():
 
 
 @pytest.mark.usefixtures("all_ok")
-def test_whose_runs_cannot_be_foretold_is_not_stale():
+def test_a_check_with_an_unpredictable_schedule_is_never_stale():
     row = task("disk_space")
     row.interval, row.solar = None, SolarSchedule.objects.create(event="sunrise", latitude=0, longitude=0)
     row.save()

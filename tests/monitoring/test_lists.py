@@ -1,4 +1,4 @@
-"""The admin's lists of the watch show the verdict of now, not what was recorded hours ago."""
+"""Checks that the admin's health lists show the current verdict instead of old records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("told")]
 
 @pytest.fixture
 def old() -> Standing:
-    """Hours ago a disk had space."""
+    """Records a good result from three hours ago."""
     at = timezone.now() - timedelta(hours=3)
     record(Run("1", "disk_space", at, 3), [Sample("n1", OK, "n1 has 9 MiB free", 9.0)], 1)
     return Standing.objects.get()
@@ -37,7 +37,7 @@ def text_of(answer: Any) -> str:
     return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", answer.content.decode()))
 
 
-def test_what_was_ok_hours_ago_is_unknown(admin_client, old):
+def test_a_result_that_was_ok_hours_ago_is_unknown(admin_client, old):
     for path in (STANDINGS, f"{STANDINGS}{old.pk}/change/"):
         assert "it has not been checked since; it was ok: n1 has 9 MiB free" in text_of(admin_client.get(path))
     found = {state: text_of(admin_client.get(STANDINGS, {"state": state})) for state in ("ok", "unknown")}

@@ -1,4 +1,4 @@
-"""A flip is told to a real HTTP server, again and again until it takes it, and once."""
+"""Sends flips to a real HTTP server, and checks that each is retried until it is accepted, and no longer."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def test_a_flip_is_one_post_of_json(receiver):
     assert row.told_at is not None
 
 
-def test_what_was_told_is_not_told_again(receiver):
+def test_a_delivered_flip_is_not_sent_again(receiver):
     row = flip()
     for _ in range(2):
         tasks.tell.apply(args=[row.pk]).get()
     assert len(receiver.got) == 1
 
 
-def test_a_receiver_that_says_little_again_and_again_is_given_up(settings, monkeypatch):
+def test_a_receiver_that_trickles_its_response_times_out(settings, monkeypatch):
     monkeypatch.setattr(notify, "PATIENCE_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         is_over = threading.Event()
@@ -95,7 +95,7 @@ def test_a_message_names_a_flip_by_a_whole_number():
 
 
 @pytest.mark.parametrize("status", [500, 503, 404, 302])
-def test_what_is_not_taken_is_tried_again(receiver, status):
+def test_a_rejected_notification_is_retried(receiver, status):
     receiver.statuses = [status, status]
     row = flip()
     tasks.tell.apply(args=[row.pk])
@@ -104,7 +104,7 @@ def test_what_is_not_taken_is_tried_again(receiver, status):
     assert row.told_at is not None
 
 
-def test_it_is_given_up_in_the_end_and_the_flip_stays_untold(receiver):
+def test_retries_end_and_the_flip_stays_undelivered(receiver):
     receiver.statuses = [500] * 50
     row = flip()
     tasks.tell.apply(args=[row.pk])
@@ -113,19 +113,19 @@ def test_it_is_given_up_in_the_end_and_the_flip_stays_untold(receiver):
     assert row.told_at is None
 
 
-def test_a_receiver_that_is_not_there_is_an_error_that_can_be_tried_again():
+def test_an_unreachable_receiver_gives_a_retryable_error():
     with pytest.raises(notify.NotTold, match="did not take it"):
         notify.post("http://127.0.0.1:9/hook", {})
 
 
-def test_only_what_touches_warn_or_fail_is_news():
+def test_only_flips_to_or_from_warn_or_fail_are_sent():
     assert not notify.is_news("ok", "unknown")
     assert not notify.is_news("unknown", "ok")
     assert notify.is_news("warn", "ok")
     assert notify.is_news("unknown", "fail")
 
 
-def test_a_new_worker_tells_what_the_last_one_left(receiver, monkeypatch):
+def test_a_new_worker_sends_the_undelivered_flips(receiver, monkeypatch):
     sent: list[int] = []
     monkeypatch.setattr(tasks.tell, "delay", sent.append)
     young = timezone.now() - timedelta(hours=1)
@@ -137,7 +137,7 @@ def test_a_new_worker_tells_what_the_last_one_left(receiver, monkeypatch):
     assert sent == [left.pk]
 
 
-def test_without_an_address_nothing_is_told(settings, monkeypatch):
+def test_without_an_address_nothing_is_sent(settings, monkeypatch):
     settings.NOTIFY_URL = ""
     monkeypatch.setattr(tasks.tell, "delay", pytest.fail)
     flip(at=timezone.now())

@@ -1,4 +1,4 @@
-"""The web server tells that worker and beat have stopped, for they cannot."""
+"""Checks that the web server reports a stopped worker or beat."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def receiver(settings: Any) -> Iterator[Receiver]:
 
 
 def look(monkeypatch: pytest.MonkeyPatch, *, worker_s: float, watched_s: float = 99.0) -> None:
-    """At a worker whose last sign of life is `worker_s` old; beat is at work."""
+    """Polls once while beat runs and the worker's last sign of life is `worker_s` old."""
     for program, age_s in (("worker", worker_s), ("beat", 1.0)):
         at = timezone.now() - timedelta(seconds=age_s)
         SignOfLife.objects.update_or_create(program=program, defaults={"at": at})
@@ -41,7 +41,7 @@ def flips() -> list[tuple[str, str, str]]:
     return list(Flip.objects.order_by("id").values_list("subject", "before", "after"))
 
 
-def test_a_worker_that_stops_and_returns_is_told_without_it(monkeypatch, receiver):
+def test_the_web_server_reports_a_worker_that_stops_and_returns(monkeypatch, receiver):
     for worker_s in (1.0, SILENT_S + 1, SILENT_S + 3, 1.0):
         look(monkeypatch, worker_s=worker_s)
         oversight.tell()
@@ -52,7 +52,7 @@ def test_a_worker_that_stops_and_returns_is_told_without_it(monkeypatch, receive
     ]
 
 
-def test_what_could_not_be_told_is_told_later(monkeypatch, receiver):
+def test_a_failed_notification_is_sent_later(monkeypatch, receiver):
     look(monkeypatch, worker_s=1.0)
     look(monkeypatch, worker_s=SILENT_S + 1)
     receiver.statuses = [503]

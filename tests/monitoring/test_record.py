@@ -1,4 +1,4 @@
-"""What is written down of a run, and what is left of it when time has passed."""
+"""Tests how runs are recorded, and how old records are thinned out."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.django_db
 
 
 def run(number: int, *states: str, check: str = "node_answers", seconds: int | None = None) -> list[Flip]:
-    """Run `number`, five seconds after the one before, with a sample of n1, n2, ... each."""
+    """Records run `number`, five seconds after the previous one, with one sample each for n1, n2 and so on."""
     at = NOW + (5 * number if seconds is None else seconds) * SECOND
     samples = [Sample(f"n{place}", state, f"words {number}", float(place)) for place, state in enumerate(states, 1)]
     return record(Run(f"run-{number}", check, at, 7), samples, 2)
@@ -85,13 +85,13 @@ def test_a_failure_that_is_certain_counts_even_when_its_run_was_overtaken():
     assert [(each.before, each.after) for each in judged(6, OK)] == [(FAIL, OK)]
 
 
-def test_what_a_part_of_a_check_did_not_look_at_stands_as_it_stood():
+def test_a_partial_run_keeps_the_other_standings():
     run(0, OK, OK)
     record(Run("part", "node_answers", NOW + SECOND, 7), [Sample("n1", WARN, "new", 1.0)], 1, is_part=True)
     assert {name: each.state for name, each in standings("node_answers").items()} == {"n1": WARN, "n2": OK}
 
 
-def test_what_stays_as_it_is_is_not_written_again(django_assert_max_num_queries):
+def test_an_unchanged_standing_is_not_written_again(django_assert_max_num_queries):
     def writes(number: int, free: float) -> list[str]:
         sample = Sample("n1", OK, f"{free:.0f} GiB free", free)
         with django_assert_max_num_queries(20) as seen:
@@ -108,7 +108,7 @@ def test_a_subject_that_is_gone_has_no_standing():
     assert list(Standing.objects.values_list("subject", flat=True)) == ["n1"]
 
 
-def test_checks_do_not_touch_each_other():
+def test_checks_have_separate_standings():
     run(0, FAIL, check="node_answers")
     run(1, OK, check="disk_space")
     assert (standings("node_answers")["n1"].state, standings("disk_space")["n1"].state) == (UNKNOWN, OK)
@@ -130,7 +130,7 @@ def test_all_results_of_a_day_are_kept():
     assert thin(NOW) == 0
 
 
-def test_of_an_older_hour_the_first_of_the_worst_is_kept():
+def test_an_old_hour_keeps_its_first_worst_result():
     hour = datetime(2026, 2, 20, 7, tzinfo=UTC)
     keep(hour)
     worst = keep(hour + 59 * SECOND, WARN)
@@ -176,7 +176,7 @@ rows = st.lists(
 
 
 @given(rows)
-def test_thinning_leaves_the_worst_of_each_hour_and_nothing_for_a_second_time(found):
+def test_thinning_keeps_the_worst_of_each_hour_and_is_idempotent(found):
     gone = set(superfluous(found))
     left = [row for row in found if row[2] not in gone]
     hours: dict[tuple[str, datetime], list[int]] = {}

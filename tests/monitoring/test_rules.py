@@ -1,4 +1,4 @@
-"""Each check with made-up facts: what it finds of each subject, and what it says."""
+"""Tests each check's states and messages with made-up facts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def standing(state: str, value: float | None = None) -> Standing:
 
 
 @pytest.mark.parametrize("name", [name for name, check in CHECKS.items() if check.source == "status"])
-def test_a_healthy_cluster_is_ok_and_what_is_known_is_not_ok_while_nothing_is_seen(name):
+def test_a_healthy_cluster_is_ok_and_no_subject_is_ok_without_a_status(name):
     assert set(states(name, status()).values()) == {OK}
     blind = judged(name, BLIND, {"n1": standing(OK, 5.0), "n2": standing(OK)})
     expected = FAIL if name == "node_answers" else UNKNOWN
@@ -38,7 +38,7 @@ def test_a_healthy_cluster_is_ok_and_what_is_known_is_not_ok_while_nothing_is_se
     assert list(judged(name, BLIND)) == ["cluster"]
 
 
-def test_a_node_that_does_not_answer_fails_alone_and_keeps_its_life():
+def test_a_silent_node_fails_alone_and_keeps_its_boot_number():
     seen = status(nodes=[node(1), node(2, up=False), node(3)])
     found = judged("node_answers", Sight(seen), {"n2": standing(OK, 3.0)})
     assert [found[name].state for name in ("n1", "n2", "n3")] == [OK, FAIL, OK]
@@ -46,10 +46,10 @@ def test_a_node_that_does_not_answer_fails_alone_and_keeps_its_life():
     assert found["n2"].value == 3.0
 
 
-def test_a_node_that_was_back_before_it_was_missed_is_found_by_its_life():
+def test_a_quick_restart_is_detected_by_the_boot_number():
     seen = status(nodes=[node(1, boot=4)])
     found = judged("node_answers", Sight(seen), {"n1": standing(OK, 3.0)})["n1"]
-    assert found == Sample("n1", WARN, "n1 ended and began life 4", 4, certain=True)
+    assert found == Sample("n1", WARN, "n1 restarted (boot 4)", 4, certain=True)
     assert judged("node_answers", Sight(seen), {"n1": standing(FAIL, 3.0)})["n1"].state == OK
     assert judged("node_answers", Sight(seen), {"n1": standing(OK, 4.0)})["n1"].state == OK
     assert judged("node_answers", Sight(seen), {"n1": standing(OK, None)})["n1"].state == OK
@@ -81,18 +81,18 @@ def test_it_says_when_the_replicas_compared_their_rows_and_warns_if_that_is_long
 
 
 @pytest.mark.parametrize("name", ["replica_lag", "disk_space", "clock_difference"])
-def test_what_a_node_alone_can_tell_is_unknown_while_it_does_not_answer(name):
+def test_the_facts_of_a_silent_node_are_unknown(name):
     seen = status(nodes=[node(1), node(2, up=False), node(3)], groups=[group("s0", nodes=(1, 3))])
     assert states(name, seen) == {"n1": OK, "n2": UNKNOWN, "n3": OK}
 
 
-def test_a_replica_that_only_learns_is_not_behind_and_who_votes_nowhere_is_well():
+def test_the_lag_of_a_learner_is_ignored():
     joined = [node(1), node(2), node(3), node(4)]
     groups = [group("s0", nodes=(1, 2, 3, 4), lags={4: 50_000, 2: 1_000}, learners=(4,))]
     assert states("replica_lag", status(nodes=joined, groups=groups)) == {"n1": OK, "n2": WARN, "n3": OK, "n4": OK}
 
 
-def test_what_was_wrong_with_a_node_ends_when_it_was_removed_and_then_it_is_no_subject():
+def test_a_removed_node_becomes_ok_and_is_then_dropped():
     seen = Sight(status(nodes=[node(1), node(3)], gone=[2]))
     for name in ("node_answers", "replica_lag", "disk_space", "clock_difference"):
         for state in (FAIL, UNKNOWN, WARN):
@@ -122,14 +122,14 @@ def test_a_node_that_refuses_writes_fails_however_much_is_free():
 
 
 @pytest.mark.parametrize(("ahead_ms", "state"), [(499, OK), (500, WARN), (-500, WARN), (10_000, FAIL), (-10_000, FAIL)])
-def test_a_clock_is_compared_with_the_middle_one_whoever_was_asked(ahead_ms, state):
+def test_clocks_are_compared_with_the_median_whichever_node_answers(ahead_ms, state):
     wrong_one_tells = status(nodes=[node(1), node(2, clock_ahead_ms=-ahead_ms), node(3, clock_ahead_ms=-ahead_ms)])
     other_tells = status(nodes=[node(1, clock_ahead_ms=ahead_ms), node(2), node(3)])
     for seen in (wrong_one_tells, other_tells):
         assert states("clock_difference", seen) == {"n1": state, "n2": OK, "n3": OK}
 
 
-def test_a_clock_that_was_set_is_told_for_a_minute_although_all_agree():
+def test_a_clock_jump_is_reported_for_a_minute_even_if_all_clocks_agree():
     def told(minutes: float) -> dict[str, str]:
         change = {"at_ms": 60_000, "kind": "clock set", "node": 2, "group": "", "words": "by +7,200.0 s"}
         seen = status() | {"clock_ms": 60_000 + int(minutes * 60_000), "changes": [change]}
@@ -139,7 +139,7 @@ def test_a_clock_that_was_set_is_told_for_a_minute_although_all_agree():
             if sample.state == WARN
         }
 
-    assert told(0.9) == {"n2": "n2 is 0 ms behind the middle clock; it was set by +7,200.0 s"}
+    assert told(0.9) == {"n2": "n2 is 0 ms behind the median clock; it was set by +7,200.0 s"}
     assert told(1.1) == {}
 
 
@@ -173,7 +173,7 @@ def test_thresholds_are_taken_as_given():
         ("canary", {"patience": True}, "patience must be a whole number"),
     ],
 )
-def test_what_is_no_threshold_is_refused_in_words(name, thresholds, words):
+def test_an_invalid_threshold_is_refused_with_an_explanation(name, thresholds, words):
     with pytest.raises(ValueError, match=words.replace("?", r"\?")):
         check_named(name, thresholds)
 

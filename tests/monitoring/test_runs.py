@@ -1,4 +1,4 @@
-"""A check as the worker runs it, on a cluster that says what the test tells it to."""
+"""Runs checks as the worker does, against a fake cluster."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_node_that_dies_and_returns_flips_and_flips_back(told, caplog):
     assert [(each.before, each.after) for each in runs(3)] == [("fail", "ok")]
 
 
-def test_a_dead_node_that_is_replaced_flips_back_and_is_no_subject_any_more(told):
+def test_a_replaced_node_flips_back_and_is_then_dropped(told):
     told["status"] = status(nodes=[node(1), node(2, up=False), node(3)])
     runs(3)
     told["status"] = status(nodes=[node(1), node(3), node(4)], gone=[2])
@@ -78,7 +78,7 @@ def test_patience_is_a_threshold_like_any_other(told):
     assert len(runs(1, patience=3)) == 1
 
 
-def test_thresholds_that_do_not_fit_leave_the_check_unknown_and_say_so(told, caplog):
+def test_invalid_thresholds_make_the_check_unknown_with_an_explanation(told, caplog):
     runs(1, "in_doubt_age")
     flips = runs(2, "in_doubt_age", warn_s=3)
     assert states("in_doubt_age") == {"cluster": "unknown"}

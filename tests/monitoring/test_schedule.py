@@ -1,4 +1,4 @@
-"""What a new home begins with, and what the admin may make of it."""
+"""Tests the schedule of a new home, and changes to it in the admin."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def form(name: str = "Check: canary", **changes: Any) -> PeriodicTaskForm:
     )
 
 
-def test_a_threshold_that_is_changed_in_the_admin_is_told_to_beat():
+def test_beat_learns_of_a_threshold_that_is_changed_in_the_admin():
     before = PeriodicTasks.last_change()
     changed = form(kwargs='{"warn_ms": 50}')
     assert changed.is_valid(), changed.errors
@@ -90,7 +90,7 @@ BEAT = ["periodictask", "intervalschedule", "crontabschedule"]
 
 @pytest.mark.usefixtures("rows")
 @pytest.mark.parametrize("page", PAGES)
-def test_what_was_found_can_be_read_and_not_changed(admin_client, page):
+def test_results_can_be_read_but_not_changed(admin_client, page):
     seen = admin_client.get(reverse(f"admin:{page}_changelist"), {"check_name": "canary"}).content.decode()
     assert "no quorum" in seen
     row = {"checkresult": CheckResult, "standing": Standing, "flip": Flip}[page.partition("_")[2]].objects.get()

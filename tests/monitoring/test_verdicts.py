@@ -1,4 +1,4 @@
-"""When a state gives way to another: by examples, and for every sequence of samples."""
+"""Tests the hysteresis of health states, with examples and with random sequences of samples."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ patiences = st.integers(1, 5)
 
 
 def run(samples: list[str | Sample], patience: int = 2) -> tuple[Standing, list[Change]]:
-    """The standing after all of them, five seconds apart, and every flip on the way."""
+    """Applies the samples five seconds apart, and returns the final standing and all flips."""
     standing, changes = None, []
     for number, given_sample in enumerate(samples):
         sample = given_sample if isinstance(given_sample, Sample) else Sample("n1", given_sample, f"{number}")
@@ -43,7 +43,7 @@ def path(samples: list[str | Sample], patience: int = 2) -> list[tuple[str, str]
     return [(change.before, change.after) for change in run(samples, patience)[1]]
 
 
-def test_one_bad_sample_is_an_accident():
+def test_one_bad_sample_causes_no_flip():
     assert path([OK, OK, FAIL, OK, OK, FAIL, OK]) == []
 
 
@@ -58,7 +58,7 @@ def test_a_flip_has_the_time_and_the_words_of_the_sample_that_caused_it():
     assert standing.words == "3"
 
 
-def test_what_is_only_agreed_to_be_bad_is_as_bad_as_the_better_sample():
+def test_a_state_moves_only_as_far_as_the_samples_agree():
     assert path([OK, FAIL, WARN]) == [(OK, WARN)]
     assert path([FAIL, FAIL, OK, WARN]) == [(UNKNOWN, FAIL), (FAIL, WARN)]
 
@@ -74,7 +74,7 @@ def test_good_at_first_sight_is_no_flip():
 
 
 def test_a_certain_sample_needs_no_second_one_to_make_it_worse():
-    restarted = Sample("n1", WARN, "ended and began life 2", certain=True)
+    restarted = Sample("n1", WARN, "restarted (boot 2)", certain=True)
     assert path([OK, OK, restarted, OK, OK]) == [(OK, WARN), (WARN, OK)]
 
 
@@ -87,7 +87,7 @@ def test_a_certain_sample_that_is_less_bad_ends_no_failure():
     assert path([OK, FAIL, unsure, OK], patience=1) == [(OK, FAIL), (FAIL, OK)]
 
 
-def test_what_is_certain_and_bad_is_a_flip_at_first_sight():
+def test_a_certain_bad_first_sample_causes_a_flip():
     assert path([Sample("n1", FAIL, "an anomaly", certain=True), OK], 1) == [(UNKNOWN, FAIL), (FAIL, OK)]
     assert path([Sample("n1", OK, "", certain=True)]) == path([Sample("n1", UNKNOWN, "", certain=True)]) == []
 
@@ -104,7 +104,7 @@ def test_the_worst_of_nothing_is_unknown():
 
 @given(st.lists(states, min_size=1), states, patiences)
 def test_fewer_samples_than_it_takes_never_move_a_state(history, other, patience):
-    # The state is settled first, so that nothing before helps the few that follow.
+    # The state is settled first, so that earlier samples cannot combine with the following ones.
     settled = [history[-1]] * patience
     before = run([*history, *settled], patience)[0]
     after = run([*history, *settled, *[other] * (patience - 1)], patience)[0]

@@ -1,17 +1,16 @@
-"""Is what clients were told strictly serializable? A checker of histories that looks at nothing but the answers.
+"""Checks whether a history is strictly serializable, using only the clients' requests and results.
 
-`check(history)` of a list of `Transaction`s gives a `Verdict`: the anomalies by their names, each with the cycle of
-transactions that proves it. The names are Adya's (1999, chapter 4), those of sessions and real time, and the way to
-find them from values that come once, are those of Kingsbury and Alvaro ("Elle", VLDB 2020).
+`check(history)` returns a `Verdict` that names each anomaly, with the cycle of transactions that proves it. The names
+are Adya's (1999, chapter 4). The session and real-time variants, and the method of inferring dependencies from unique
+values, follow Kingsbury and Alvaro ("Elle", VLDB 2020).
 
-    history      what was asked and told
-    lists, registers, sets    who must have come before whom, from what each kind of data shows
-    intervals    ... and from when it was asked and told
-    graph, cycles             the cycles of all that, and their names
-    check        all of it
+    history                   defines transactions and their operations
+    lists, registers, sets    infer dependencies from each kind of data
+    intervals                 infers them from real time and sessions
+    graph, cycles             find and name the cycles
+    check                     combines all of these
 
-*Left out*: how a history is recorded (`monitoring/selfcheck/workloads`, `tests/sim`). Nothing here imports Django or
-the store.
+`monitoring/selfcheck/session.py` and `tests/sim` record histories. This package imports neither Django nor the store.
 """
 
 from monitoring.selfcheck.checker.check import Verdict, check

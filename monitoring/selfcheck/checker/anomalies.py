@@ -1,4 +1,4 @@
-"""The names of what must not be, and which isolation each of them rules out."""
+"""Names the anomalies, and the isolation level that each one violates."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ G0, G1A, G1B, G1C = "G0", "G1a", "G1b", "G1c"
 G_SINGLE, G_NONADJACENT, G2_ITEM, G2 = "G-single", "G-nonadjacent", "G2-item", "G2"
 INTERNAL, DUPLICATE, INCOMPATIBLE = "internal", "duplicate-elements", "incompatible-order"
 GARBAGE, LOST_UPDATE = "garbage-read", "lost-update"
-BROKEN_INVARIANT = "broken-invariant"  # no business of the checker: a workload finds it
+BROKEN_INVARIANT = "broken-invariant"  # a workload finds this one, not the checker
 OF_PROCESS, OF_REALTIME = "-process", "-realtime"
 
 MEANINGS = {
     G0: "transactions overwrote each other in turn",
-    G1A: "somebody read what did not happen",
-    G1B: "somebody read what its writer overwrote in the same transaction",
+    G1A: "a transaction read an aborted write",
+    G1B: "a transaction read another one's intermediate write",
     G1C: "information flowed in a circle",
-    G_SINGLE: "one read is older than what the same transaction saw or came behind",
+    G_SINGLE: "one read is older than something else that its transaction depends on",
     G_NONADJACENT: "several reads are older than what others of the cycle saw, as in a long fork",
     G2_ITEM: "transactions did not see each other's writes, as in write skew",
     G2: "transactions did not see each other's rows when they looked for them by a predicate",
     INTERNAL: "a transaction did not read what it had itself written or read",
     DUPLICATE: "a list has an element twice",
     INCOMPATIBLE: "a list was read in two orders",
-    GARBAGE: "somebody read what nobody wrote",
-    BROKEN_INVARIANT: "what holds in every serial world did not",
+    GARBAGE: "a value was read but never written",
+    BROKEN_INVARIANT: "an invariant of all serial executions was broken",
     LOST_UPDATE: "several transactions read the same version and all replaced it",
 }
 RULES_OUT = {
@@ -40,8 +40,8 @@ RULES_OUT = {
 
 @dataclass(frozen=True)
 class Anomaly:
-    """`name`: one of MEANINGS, perhaps with OF_PROCESS or OF_REALTIME. `words`: what was seen, in lines.
-    `transactions`: whom it is about; of a cycle in its order."""
+    """`name` is one of MEANINGS, optionally with OF_PROCESS or OF_REALTIME. `words` is the evidence in several lines.
+    `transactions` are those involved, in the order of the cycle if there is one."""
 
     name: str
     words: str
@@ -53,7 +53,7 @@ class Anomaly:
 
     @property
     def rules_out(self) -> str:
-        """The weakest isolation that the history does not have."""
+        """Returns the weakest isolation level that the history violates."""
         if self.name.endswith(OF_REALTIME):
             return "strict serializable"
         if self.name.endswith(OF_PROCESS):
@@ -65,5 +65,5 @@ class Anomaly:
 
 
 def anomaly(name: str, words: str, *transactions: Transaction) -> Anomaly:
-    """With what each of the transactions did below the words."""
+    """Builds an anomaly whose message is followed by each transaction's operations."""
     return Anomaly(name, "\n".join([words, *(f"  {txn.described()}" for txn in transactions)]), transactions)

@@ -1,4 +1,4 @@
-"""The verdict on a history."""
+"""Builds the dependency graph of a history and collects its anomalies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from monitoring.selfcheck.checker.history import Transaction
 
 @dataclass(frozen=True)
 class Verdict:
-    """`outcomes`: how many transactions had each; `edges`: how many of each kind the answers gave, by name."""
+    """`outcomes` counts transactions by outcome, and `edges` counts dependencies by kind."""
 
     anomalies: tuple[Anomaly, ...]
     outcomes: dict[str, int]
@@ -25,13 +25,12 @@ class Verdict:
 
     @property
     def names(self) -> list[str]:
-        """Of the anomalies, each once."""
+        """Returns the distinct names of the anomalies."""
         return sorted({anomaly.name for anomaly in self.anomalies})
 
 
 def check(history: Iterable[Transaction]) -> Verdict:
-    """Is it strictly serializable, as far as the answers show? ValueError for a history that cannot be judged: a value
-    is written to one key twice."""
+    """Finds the anomalies that the results reveal. Raises ValueError if a value is written to one key twice."""
     history = list(history)
     found = [kind.find(history) for kind in (lists, registers, sets)]
     graph = Graph([*(edge for each in found for edge in each.edges), *intervals.edges(history)])

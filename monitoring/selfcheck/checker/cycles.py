@@ -1,14 +1,13 @@
-"""Cycles and their names (Adya 1999, section 4.2; Cerone and Gotsman, JACM 2018, for G-nonadjacent).
+"""Finds and names cycles (Adya 1999, section 4.2; Cerone and Gotsman, JACM 2018, for G-nonadjacent).
 
-Transactions of one strongly connected component are told by one cycle, the one that rules out most: first of what they
-read and wrote alone, then of that and of sessions, then of real time as well. A component in which time alone closes
-no cycle is searched in the same way for each:
+Each strongly connected component is reported by its most severe cycle. The search first uses only reads and writes,
+then adds session order, and then real time. Each stage tries these kinds in order:
 
-    G0             ww alone
+    G0             only ww edges
     G1c            ww and wr
     G-single       ww, wr, and one rw
-    G-nonadjacent  rw as many as you like, but none behind another
-    G2-item, G2    any; G2 needs one of a predicate
+    G-nonadjacent  any number of rw, but no two in a row
+    G2-item, G2    any edges; G2 needs a predicate rw
 """
 
 from __future__ import annotations
@@ -37,20 +36,20 @@ from monitoring.selfcheck.checker.history import Transaction
 ANTI = RW | PREDICATE_RW
 ALL = WW | WR | ANTI | PROCESS | REALTIME | TIMED
 CYCLES_TRIED = 100
-MOST_TOLD = 10
+MOST_REPORTED = 10
 
 Step = tuple[Transaction, bool]  # and whether an rw edge led there
 
 
 def find(graph: Graph) -> list[Anomaly]:
-    """At most MOST_TOLD, the shortest component first."""
+    """Returns at most MOST_REPORTED anomalies, smallest component first."""
     vertices = graph.vertices()
     knots = components(vertices, graph.onward(set(vertices), ALL))
-    return [Knot(graph, knot).worst() for knot in sorted(knots, key=len)[:MOST_TOLD]]
+    return [Knot(graph, knot).worst() for knot in sorted(knots, key=len)[:MOST_REPORTED]]
 
 
 class Knot:
-    """One strongly connected component."""
+    """Searches one strongly connected component."""
 
     def __init__(self, graph: Graph, members: list[Transaction]) -> None:
         self.graph, self.members, self.within = graph, members, set(members)
@@ -59,11 +58,11 @@ class Knot:
         for time in (0, PROCESS, PROCESS | REALTIME | TIMED):
             for name, cycle in self._cycles(time):
                 if cycle:
-                    return _told(name, cycle)
+                    return _anomaly(name, cycle)
         raise AssertionError("a component has a cycle")
 
     def _cycles(self, time: int) -> Iterator[tuple[str, list[Edge]]]:
-        """Each name, the worst first, with a cycle that there is not without it; [] for none."""
+        """Yields each name, most severe first, with a cycle of that kind or []."""
         plain = WW | WR | time
         yield names.G0, self._shortest(WW | time)
         yield names.G1C, self._shortest(plain)
@@ -81,7 +80,7 @@ class Knot:
         return self._edges(min(ways, key=len), kinds) if ways else []
 
     def _single(self, plain: int) -> list[Edge]:
-        """One rw edge, and a way back without one."""
+        """Finds one rw edge, and a path back without any."""
         onward = self.graph.onward(self.within, plain)
         known = reach(self.members, onward)
         bits = {vertex: 1 << place for place, vertex in enumerate(self.members)}
@@ -95,7 +94,7 @@ class Knot:
         return [edge, *self._edges(way, plain)]
 
     def _nonadjacent(self, plain: int) -> list[Edge]:
-        """A closed way on which behind an rw edge comes another kind. There is none with fewer than two."""
+        """Finds a cycle without consecutive rw edges. Earlier searches have ruled out those with fewer than two."""
         steps: list[Step] = [(vertex, by_anti) for vertex in self.members for by_anti in (False, True)]
 
         def onward(step: Step) -> Iterator[Step]:
@@ -113,14 +112,14 @@ class Knot:
         return [self.graph.edge(one, other, ANTI | (plain & TIMED) if by else plain) for (one, _), (other, by) in pairs]
 
     def _anti(self, vertex: Transaction, plain: int) -> Iterator[Edge]:
-        """rw edges, within the component."""
+        """Yields the vertex's rw edges within the component."""
         return (edge for edge in self.graph.edges(vertex, ANTI | (plain & TIMED)) if edge.target in self.within)
 
     def _edges(self, way: list[Transaction], kinds: int) -> list[Edge]:
         return [self.graph.edge(one, other, kinds) for one, other in pairwise(way)]
 
 
-def _told(name: str, cycle: list[Edge]) -> Anomaly:
+def _anomaly(name: str, cycle: list[Edge]) -> Anomaly:
     if any(edge.is_timed or edge.kind == REALTIME for edge in cycle):
         name += names.OF_REALTIME
     elif any(edge.kind == PROCESS for edge in cycle):

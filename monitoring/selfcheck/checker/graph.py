@@ -1,8 +1,8 @@
-"""Who must have come before whom, and the cycles of it.
+"""Holds the dependency graph of transactions, and the algorithms that search it.
 
-An edge has a kind (Adya's ww, wr and rw, the last of an item or of a predicate, and those of sessions and time), and
-says why it is there. *Invariants*: the same edges in the same order give the same answers; strongly connected
-components are found in time linear in the edges (Tarjan, SIAM J. Comput. 1972), without recursion.
+Each edge has an explanation and a kind: Adya's ww, wr, item rw or predicate rw, or session or real-time order.
+*Invariants*: the same edges in the same order give the same results. Strongly connected components are found in linear
+time and without recursion (Tarjan, SIAM J. Comput. 1972).
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ from typing import Any, NamedTuple, TypeVar
 from monitoring.selfcheck.checker.history import Transaction, text
 
 WW, WR, RW, PREDICATE_RW, PROCESS, REALTIME = 1, 2, 4, 8, 16, 32
-TIMED = 64  # beside a kind: it rests on time as well
+TIMED = 64  # a flag for an edge that also depends on real time
 NAMES = {WW: "ww", WR: "wr", RW: "rw", PREDICATE_RW: "rw (predicate)", PROCESS: "process", REALTIME: "real time"}
 V = TypeVar("V", bound=Hashable)
 
 
 class Edge(NamedTuple):
-    """`source` came before `target`. `is_timed`: it rests on when they were asked and told, beside the values.
-    `form` has the words, with places
-    for source, target and then `values`."""
+    """`source` came before `target`. `is_timed` means that this follows from real time as well as from values. `form`
+    is the explanation, with placeholders for source, target and then `values`."""
 
     kind: int
     source: Transaction
@@ -33,7 +32,7 @@ class Edge(NamedTuple):
 
     @property
     def needs(self) -> int:
-        """What has to be looked at for it to be there: kinds, joined."""
+        """Returns the mask of kinds that a search must include to use this edge."""
         return self.kind | TIMED if self.is_timed else self.kind
 
     def __str__(self) -> str:
@@ -41,7 +40,7 @@ class Edge(NamedTuple):
 
 
 class Graph:
-    """Edges between transactions; those to itself are left out."""
+    """Stores the edges between transactions, without self-loops."""
 
     def __init__(self, edges: Iterable[Edge]) -> None:
         self._onward: dict[Transaction, dict[Transaction, list[Edge]]] = {}
@@ -52,18 +51,18 @@ class Graph:
                 self._onward.setdefault(edge.source, {}).setdefault(edge.target, []).append(edge)
 
     def vertices(self) -> list[Transaction]:
-        """All that something leads away from."""
+        """Returns the transactions that have outgoing edges."""
         return list(self._onward)
 
     def edges(self, source: Transaction, kinds: int) -> Iterator[Edge]:
-        """To each other transaction the plainest of those kinds that there is."""
+        """Yields the simplest edge of these kinds to each successor."""
         for edges in self._onward.get(source, {}).values():
             fitting = [edge for edge in edges if not edge.needs & ~kinds]
             if fitting:
                 yield min(fitting, key=lambda edge: edge.needs)
 
     def onward(self, within: Collection[Transaction], kinds: int) -> Callable[[Transaction], Iterator[Transaction]]:
-        """The successors of a transaction, among those."""
+        """Returns a function that yields a transaction's successors in `within`."""
         return lambda source: (edge.target for edge in self.edges(source, kinds) if edge.target in within)
 
     def edge(self, source: Transaction, target: Transaction, kinds: int) -> Edge:
@@ -72,7 +71,7 @@ class Graph:
 
 
 def components(vertices: Iterable[V], onward: Callable[[V], Iterable[V]]) -> list[list[V]]:
-    """Strongly connected components of two vertices and more."""
+    """Returns the strongly connected components with at least two vertices."""
     found: list[list[V]] = []
     index: dict[V, int] = {}
     low: dict[V, int] = {}
@@ -114,7 +113,7 @@ def _leave(
     open_: dict[V, None],
     found: list[list[V]],
 ) -> None:
-    """All that leads on from the last vertex is seen. If nothing leads back behind it, it closes a component."""
+    """Finishes the last vertex. If no edge leads back to an earlier vertex, it closes a component."""
     vertex, _ = path.pop()
     if path:
         low[path[-1][0]] = min(low[path[-1][0]], low[vertex])
@@ -127,7 +126,7 @@ def _leave(
 
 
 def path(start: V, end: V, onward: Callable[[V], Iterable[V]]) -> list[V]:
-    """A shortest one of at least one step, both ends included; [] if there is none."""
+    """Returns a shortest path with at least one edge, including both ends, or []."""
     back: dict[V, V] = {}
     queue = deque([start])
     while queue:
@@ -145,7 +144,7 @@ def path(start: V, end: V, onward: Callable[[V], Iterable[V]]) -> list[V]:
 
 
 def reach(vertices: Collection[V], onward: Callable[[V], Iterable[V]]) -> dict[V, int]:
-    """Of each vertex of a graph without cycles all that it leads to, as the bits of their places in `vertices`."""
+    """Returns the vertices reachable from each vertex of an acyclic graph, as a bit mask over `vertices`."""
     bits = {vertex: 1 << place for place, vertex in enumerate(vertices)}
     known: dict[V, int] = {}
     for root in vertices:

@@ -1,12 +1,12 @@
-"""What clients asked and were told: the only thing that the checker knows.
+"""Defines a history: the clients' requests and results, which are the checker's only input.
 
-Three kinds of data tell their own history, because no value is written to the same key twice:
+No value is written to the same key twice, so each read identifies its writers. There are three kinds of data:
 
-- a *list* grows at its end: `append` an element, read the `list` as a tuple of elements, () at first;
-- a *register* has a value: `write` it, read the `value`, None at first;
-- a *set* is what a predicate finds: `insert` a row that matches it, `scan` for all rows that match as a frozenset.
+- A *list* grows with `append`. Reading the `list` gives a tuple, initially ().
+- A *register* is set with `write`. Its `value` is initially None.
+- A *set* has the rows that match a predicate. `insert` adds one, and `scan` gives a frozenset.
 
-Keys of different kinds have nothing to do with each other.
+Keys of different kinds are independent.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ APPEND, LIST, WRITE, VALUE, INSERT, SCAN = "append", "list", "write", "value", "
 WRITES = (APPEND, WRITE, INSERT)
 HAPPENED, DID_NOT_HAPPEN, UNKNOWN = "happened", "did_not_happen", "unknown"
 NOT_TOLD: Any = object()
-"""What was read, where the answer was lost or never came."""
+"""Stands for the value of a read whose answer never arrived."""
 
 
 class Operation(NamedTuple):
-    """One read or write. `value`: what was written, or what was read."""
+    """Describes one read or write, with the value that was read or written."""
 
     kind: str
     key: Hashable
@@ -37,8 +37,8 @@ class Operation(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Transaction:
-    """`begun`, `ended`: when it was asked for and when its outcome was known, by one clock in any unit; what ends and
-    begins at the same time was there at the same time. Of an UNKNOWN one `ended` counts for nothing."""
+    """`begun` and `ended` are the times of the request and its outcome, on one clock in any unit. Transactions whose
+    times touch count as concurrent. `ended` is ignored if the outcome is UNKNOWN."""
 
     number: int
     process: Hashable
@@ -51,15 +51,16 @@ class Transaction:
         return f"T{self.number}"
 
     def described(self) -> str:
-        """With whose it is, what it did, and whether it happened where that is not clear."""
+        """Describes its client, its operations, and its outcome unless it committed."""
         outcome = "" if self.outcome == HAPPENED else f" ({self.outcome.replace('_', ' ')})"
         return f"{self} of {self.process}{outcome}: {'; '.join(map(str, self.operations))}"
 
 
 class Writers:
-    """Who wrote each value of one kind: at most one transaction each, or the history cannot be judged (ValueError).
+    """Finds the writer of each value of one kind. Raises ValueError if a value was written twice.
 
-    `seen` are values that a transaction read which happened: whoever wrote them has happened as well."""
+    `seen` has the values that committed transactions read, so their writers must have committed too.
+    """
 
     def __init__(self, history: Iterable[Transaction], kind: str) -> None:
         self._of: dict[tuple[Hashable, Any], Transaction] = {}
@@ -78,25 +79,20 @@ class Writers:
         return self._of.get((key, value))
 
     def written(self, txn: Transaction, key: Hashable) -> list[Any]:
-        """What the transaction wrote to the key, in order."""
+        """Returns the values that the transaction wrote to the key, in order."""
         return self._written.get((txn, key), [])
 
     def happened(self) -> Iterator[tuple[Hashable, Any, Transaction]]:
-        """(key, value, writer) of all that is known to have happened; of registers also what was overwritten at once"""
+        """Yields (key, value, writer) for every write that certainly committed, including intermediate ones."""
         for (key, value), txn in self._of.items():
             if txn.outcome == HAPPENED or (txn.outcome == UNKNOWN and (key, value) in self.seen):
                 yield key, value, txn
 
 
-def told(history: Iterable[Transaction]) -> Iterator[Transaction]:
-    """Those whose reads count."""
-    return (txn for txn in history if txn.outcome == HAPPENED)
-
-
 def text(value: Any) -> str:
-    """A value as a person reads it; long ones are cut in the middle."""
+    """Formats a value for people, and shortens long ones in the middle."""
     if value is NOT_TOLD:
-        return "not told"
+        return "unknown"
     if value is None:
         return "nothing"
     if isinstance(value, frozenset):

@@ -1,7 +1,7 @@
-"""Who was over before who began: as few pairs as say it all.
+"""Infers the real-time order and the session order of transactions.
 
-Of pairs that follow from others (a before b, b before c) only those others are given. So there are no more for each
-transaction than others were under way at once, however long the history is.
+Pairs that follow by transitivity are omitted. The edges per transaction are therefore bounded by the concurrency, not
+by the history's length.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED, Trans
 
 
 def one_after_the_other(history: Iterable[Transaction]) -> Iterator[tuple[Transaction, Transaction]]:
-    """The transitive reduction of "ended before the other began". Who did not happen stands nowhere; whose outcome is
-    unknown may happen at any later time, so nobody comes behind it."""
+    """Yields the transitive reduction of "ended before the other began". Aborted transactions are left out. One with an
+    unknown outcome may commit at any later time, so it precedes nothing."""
     some = [txn for txn in history if txn.outcome != DID_NOT_HAPPEN]
     events = [(txn.begun, False, place) for place, txn in enumerate(some)]
     events += [(txn.ended, True, place) for place, txn in enumerate(some) if txn.outcome == HAPPENED]
-    latest: dict[int, None] = {}  # those over, but for whom another one that is over came between
+    latest: dict[int, None] = {}  # ended transactions that no other ended one has followed
     before: dict[int, list[int]] = {}
     for _, is_end, place in sorted(events):
         if not is_end:
@@ -31,7 +31,7 @@ def one_after_the_other(history: Iterable[Transaction]) -> Iterator[tuple[Transa
 
 
 def edges(history: list[Transaction]) -> Iterator[Edge]:
-    """Real time, and of each process what it did one after the other."""
+    """Yields the real-time edges, and the edges between consecutive transactions of each client."""
     for one, other in one_after_the_other(history):
         yield Edge(REALTIME, one, other, "{} was answered before {} was asked for", ())
     last: dict[object, Transaction] = {}
@@ -40,6 +40,6 @@ def edges(history: list[Transaction]) -> Iterator[Edge]:
         if txn.outcome == DID_NOT_HAPPEN:
             continue
         if before is not None and before.ended <= txn.begun:
-            yield Edge(PROCESS, before, txn, "{} and then {} was asked for by the same client", ())
+            yield Edge(PROCESS, before, txn, "the same client requested {} and then {}", ())
         if txn.outcome == HAPPENED:
             last[txn.process] = txn

@@ -1,7 +1,7 @@
-"""Lists: whoever reads one sees in which order its elements were appended (Elle, section 4.2).
+"""Infers dependencies from lists, where each read shows the order of the appends (Elle, section 4.2).
 
-All that is read of a list must be beginnings of the same one. An element that nobody read, of an append that certainly
-happened, stands behind all that was read, for lists only grow.
+All reads of a list must be prefixes of one sequence. Lists only grow, so a committed element that was never read comes
+after everything that was read.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Lists(Reads):
             self.found.edges += self._of_order(read)
         for read in fitting:
             self.found.edges += self._of_read(read, unread)
-        self.tell_lost_updates()
+        self.report_lost_updates()
         return self.found
 
     def _fits(self, read: Read) -> bool:
@@ -56,11 +56,11 @@ class Lists(Reads):
         if longest.value[: len(read.value)] == read.value:
             return True
         words = f"{read.key} was read as {t(read.value)} by {read.txn} and as {t(longest.value)} by {longest.txn}:"
-        self.found.tell(INCOMPATIBLE, words, read.txn, longest.txn)
+        self.found.report(INCOMPATIBLE, words, read.txn, longest.txn)
         return False
 
     def _unread(self) -> dict[Hashable, list[tuple[Any, Transaction]]]:
-        """Elements behind all that was read, by key."""
+        """Returns the committed elements that no transaction read, by key."""
         unread: dict[Hashable, list[tuple[Any, Transaction]]] = {}
         read = {(key, element) for key, longest in self.longest.items() for element in longest.value}
         for key, element, writer in self.writers.happened():
@@ -69,17 +69,17 @@ class Lists(Reads):
         return unread
 
     def _of_order(self, read: Read) -> Iterator[Edge]:
-        """Who appended one element and who the next."""
+        """Yields ww edges between the writers of consecutive elements."""
         for one, other in pairwise(read.value):
             before, behind = self.writers.of(read.key, one), self.writers.of(read.key, other)
-            assert before is not None and behind is not None, "what nobody wrote was sorted out"  # noqa: PT018
+            assert before is not None and behind is not None, "garbage reads were filtered out"  # noqa: PT018
             yield Edge(WW, before, behind, "{0} appended {3} to {2}, and {1} then {4}", (read.key, one, other))
 
     def _of_read(self, read: Read, unread: dict[Hashable, list[tuple[Any, Transaction]]]) -> Iterator[Edge]:
         txn, key, value = read
         if value:
             writer = self.writers.of(key, value[-1])
-            assert writer is not None, "what nobody wrote was sorted out"
+            assert writer is not None, "garbage reads were filtered out"
             if self.is_intermediate(read, value[-1], writer):
                 return
             yield Edge(WR, writer, txn, "{0} appended {3} to {2}, and {1} read it last", (key, value[-1]))
@@ -87,7 +87,7 @@ class Lists(Reads):
         following = unread.get(key, [])
         if len(value) < len(whole):
             behind = self.writers.of(key, whole[len(value)])
-            assert behind is not None, "what nobody wrote was sorted out"
+            assert behind is not None, "garbage reads were filtered out"
             following = [(whole[len(value)], behind)]
         for element, behind in following:
             yield Edge(RW, txn, behind, "{0} read {3} of {2}, and {1} then appended {4}", (key, value, element))

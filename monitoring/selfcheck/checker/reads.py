@@ -1,7 +1,7 @@
-"""What transactions read of others, told from what they read of themselves; and reads that cannot be.
+"""Separates what a transaction read from others from its own writes, and finds impossible reads.
 
-A transaction that wrote a key before it read it shows what was there before its own writes; one that reads it again
-must read the same. What it read of others was written by somebody, who has happened.
+A read after the transaction's own writes may still reveal the earlier value. A repeated read must give the same result.
+Every value that is read from others must have a writer that may have committed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED, NOT_T
 
 
 class Read(NamedTuple):
-    """What `txn` read of `key` as others had left it."""
+    """`value` is what `txn` read at `key`, without its own writes."""
 
     txn: Transaction
     key: Hashable
@@ -26,17 +26,17 @@ class Read(NamedTuple):
 
 @dataclass
 class Found:
-    """What one kind of data shows: anomalies, and who must have come before whom."""
+    """Collects the anomalies and dependencies that one kind of data reveals."""
 
     anomalies: list[Anomaly] = field(default_factory=list)
     edges: list[Edge] = field(default_factory=list)
 
-    def tell(self, name: str, words: str, *transactions: Transaction) -> None:
+    def report(self, name: str, words: str, *transactions: Transaction) -> None:
         self.anomalies.append(anomaly(name, words, *transactions))
 
 
 class Reads(ABC):
-    """The reads of one kind of data in a history, and what is wrong with each of them alone."""
+    """Extracts the reads of one kind of data, and checks each of them in isolation."""
 
     write: str
     read: str
@@ -51,16 +51,16 @@ class Reads(ABC):
 
     @abstractmethod
     def before_own(self, value: Any, own: list[Any]) -> Any:
-        """What was there before the reader itself wrote `own`; NOT_TOLD if the value does not show that. ValueError if
-        its own writes are not where they must be."""
+        """Returns the value before the reader's `own` writes, or NOT_TOLD if they hide it. Raises ValueError if those
+        writes are missing or misplaced."""
 
     @abstractmethod
     def after(self, value: Any, written: Any) -> Any:
-        """The value with one more write."""
+        """Returns the value after one more write."""
 
     @abstractmethod
     def parts(self, value: Any) -> list[Any]:
-        """The writes that a value shows."""
+        """Returns the writes that a value contains."""
 
     # -- a transaction by itself
 
@@ -75,7 +75,7 @@ class Reads(ABC):
                     known[key] = self.after(known[key], value)
             elif operation.kind == self.read and value is not NOT_TOLD:
                 if key in known and known[key] != value:
-                    self._tell_internal(txn, f"{text(value)} of {key}, which must have been {text(known[key])}")
+                    self._report_internal(txn, f"{text(value)} of {key}, which must have been {text(known[key])}")
                 elif key not in known:
                     yield from self._first(txn, key, value, own.get(key, []))
                 known[key] = value
@@ -84,49 +84,48 @@ class Reads(ABC):
         try:
             before = self.before_own(value, own)
         except ValueError:
-            self._tell_internal(txn, f"{text(value)} of {key}, and had written {text(tuple(own))}")
+            self._report_internal(txn, f"{text(value)} of {key}, and had written {text(tuple(own))}")
             return
         if before is not NOT_TOLD and self._is_sound(txn, key, before):
             yield Read(txn, key, before)
 
-    def _tell_internal(self, txn: Transaction, words: str) -> None:
-        self.found.tell(INTERNAL, f"{txn} read {words}:", txn)
+    def _report_internal(self, txn: Transaction, words: str) -> None:
+        self.found.report(INTERNAL, f"{txn} read {words}:", txn)
 
-    # -- by whom it was written
+    # -- the writers of a read
 
     def _is_sound(self, txn: Transaction, key: Hashable, value: Any) -> bool:
-        """Is each part of what it read there once, and written by somebody who may have happened?"""
+        """Checks that each part of the value appears once and has a writer that may have committed."""
         sound = True
         parts = self.parts(value)
         if len(set(parts)) < len(parts):
-            self.found.tell(DUPLICATE, f"{txn} read {text(value)} of {key}:", txn)
+            self.found.report(DUPLICATE, f"{txn} read {text(value)} of {key}:", txn)
             sound = False
         for part in parts:
             writer = self.writers.of(key, part)
             if writer is None:
-                self.found.tell(GARBAGE, f"{txn} read {text(part)} of {key}, which nobody wrote:", txn)
+                self.found.report(GARBAGE, f"{txn} read {text(part)} of {key}, which nobody wrote:", txn)
                 sound = False
             elif writer.outcome == DID_NOT_HAPPEN:
                 words = f"{txn} read {text(part)} of {key}, and {writer} did not happen:"
-                self.found.tell(G1A, words, txn, writer)
+                self.found.report(G1A, words, txn, writer)
                 sound = False
             self.writers.seen.add((key, part))
         return sound
 
     def is_intermediate(self, read: Read, part: Any, writer: Transaction) -> bool:
-        """Whose last sight is not the last that its writer wrote has read half of that one: it is told, and says
-        nothing more."""
+        """Reports G1b if the read ends with a write that was not its writer's last. Such a read gives no edges."""
         last = self.writers.written(writer, read.key)[-1]
         if writer is read.txn or last == part:
             return False
         words = f"{read.txn} read {text(part)} of {read.key}, and {writer} then wrote {text(last)} to it:"
-        self.found.tell(G1B, words, read.txn, writer)
+        self.found.report(G1B, words, read.txn, writer)
         return True
 
     # -- lost updates
 
-    def tell_lost_updates(self) -> None:
-        """Several transactions that read the same version of a key and wrote it: all but one of them are lost."""
+    def report_lost_updates(self) -> None:
+        """Reports transactions that read the same version of a key and all replaced it."""
         versions: dict[tuple[Hashable, Any], list[Transaction]] = {}
         for txn, key, value in self.reads:
             if self.writers.written(txn, key):
@@ -134,4 +133,4 @@ class Reads(ABC):
         for (key, value), replacing in versions.items():
             if len(replacing) > 1:
                 all_of = " and ".join(map(str, replacing))
-                self.found.tell(LOST_UPDATE, f"{all_of} read {text(value)} of {key} and wrote it:", *replacing)
+                self.found.report(LOST_UPDATE, f"{all_of} read {text(value)} of {key} and wrote it:", *replacing)

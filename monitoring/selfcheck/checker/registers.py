@@ -1,8 +1,8 @@
-"""Registers: a value shows who wrote it, and not what was there before (Elle, section 4.3).
+"""Infers dependencies from registers, where a value reveals its writer but not its predecessor (Elle, section 4.3).
 
-One version came before another one for sure if somebody read the one and wrote the other, or if the one is the first of
-all. In time: if who had to do with the one was answered before who had to do with the other asked. What rests on the
-second is *timed*: a cycle with it is one of real time.
+Version A certainly precedes B if a transaction read A and wrote B, or if A is the initial version. It also precedes B
+if a transaction that used A ended before one that used B began. That order is *timed*, so a cycle with it is a
+real-time anomaly.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Registers(Reads):
                 finals.setdefault(key, {})[value] = writer
         for key in dict.fromkeys([*by_key, *finals]):
             self.found.edges += self._of_key(key, by_key.get(key, []), finals.get(key, {}))
-        self.tell_lost_updates()
+        self.report_lost_updates()
         return self.found
 
     def _of_key(self, key: Hashable, reads: list[Read], finals: dict[Any, Transaction]) -> Iterator[Edge]:
@@ -75,22 +75,22 @@ class Registers(Reads):
     # -- which version came before which
 
     def _orders(self, key: Hashable, reads: list[Read], finals: dict[Any, Transaction]) -> list[Order]:
-        """As few as say it all. The first version came before all those of which nobody read what they replaced."""
+        """Returns a minimal version order. The initial version precedes each one whose writer read no other."""
         read = {each.txn: each.value for each in reads}
         orders = [Order(read[writer], value) for value, writer in finals.items() if read.get(writer) is not None]
         replacing = {order.behind for order in orders}
         orders += [Order(FIRST, value) for value in finals if value not in replacing]
         written, shown = self._by_time(read, finals)
         known = [*orders, *written]
-        if _turns(known + shown):  # a stale read shows the wrong order: it proves nothing, and is itself what is wrong
+        if _has_cycle(known + shown):  # a stale read implies a wrong order, so it must not be used as evidence
             for order in shown:
-                known += [order] if not _turns([*known, order]) else []
+                known += [order] if not _has_cycle([*known, order]) else []
         else:
             known += shown
         return [order for order in known if order.behind in finals]
 
     def _by_time(self, read: dict[Transaction, Any], finals: dict[Any, Transaction]) -> tuple[list[Order], list[Order]]:
-        """What later writes show, and what later reads show."""
+        """Returns the orders implied by later writes, and those implied by later reads."""
         by = {writer: value for value, writer in finals.items()}
         written, shown = [], []
         for one, other in one_after_the_other(sorted({*read, *by}, key=lambda txn: txn.number)):
@@ -104,8 +104,8 @@ class Registers(Reads):
         return written, shown
 
 
-def _turns(orders: list[Order]) -> bool:
-    """Do they contradict each other?"""
+def _has_cycle(orders: list[Order]) -> bool:
+    """Returns whether the orders contradict each other."""
     onward: dict[Any, list[Any]] = {}
     for before, behind, _ in orders:
         onward.setdefault(before, []).append(behind)

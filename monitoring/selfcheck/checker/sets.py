@@ -1,7 +1,6 @@
-"""Sets: the rows that a predicate finds. Who finds a row came behind its insert; who does not came before it.
+"""Infers dependencies from predicates. A scan that finds a row follows its insert, and one that misses it precedes it.
 
-The second is Adya's predicate anti-dependency: the row was not there yet to be overwritten. Rows are inserted once and
-stay.
+The second case is Adya's predicate anti-dependency. Rows are inserted once and never deleted.
 """
 
 from __future__ import annotations

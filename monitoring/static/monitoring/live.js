@@ -1,4 +1,4 @@
-// A page that refreshes a part of itself says so when it no longer can, and since when.
+// Shows a banner with the time of the last refresh when a live page can no longer refresh itself.
 (function () {
   "use strict";
   let lastSuccess = new Date();

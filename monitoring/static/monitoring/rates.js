@@ -1,4 +1,4 @@
-// The live series of the cluster page, drawn by uPlot from the JSON that each refresh brings.
+// Draws the cluster page's live chart with uPlot, from the JSON in each refresh.
 (function () {
   "use strict";
   let plot = null;
@@ -69,6 +69,6 @@
       plot.setSize({ width: place.clientWidth, height: 220 });
     }
   });
-  // The theme switch changes a class of the root: the colours are read anew.
+  // The theme switch changes a class on the root element, and a redraw picks up the new colours.
   new MutationObserver(() => plot && plot.redraw()).observe(document.documentElement, { attributeFilter: ["class"] });
 })();

@@ -1,4 +1,4 @@
-"""A store in memory that has the client's calls, and breaks one promise: for the self-check to find."""
+"""Imitates the client with an in-memory store that breaks one guarantee, which the self-check must detect."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Steps = Iterable[tuple[Any, ...]]
 
 
 class BrokenStore(Cluster):
-    """One SQLite database behind a lock."""
+    """Keeps one SQLite database behind a lock."""
 
     def __init__(self, fault: str = SOUND) -> None:
         self.fault = fault
@@ -53,7 +53,7 @@ class BrokenStore(Cluster):
     def _write(self, steps: list[Statement]) -> Reply:
         with self.lock:
             self.count += 1
-            is_chosen = self.count % EVERY == 0 and len(steps[0].sql) < 400  # not the rows that a workload begins with
+            is_chosen = self.count % EVERY == 0 and len(steps[0].sql) < 400  # spares a workload's initial rows
         if self.fault == HALVES and len(steps) > 1:
             first = self._all_at_once(steps[:1])
             self._meet()
@@ -89,7 +89,7 @@ class BrokenStore(Cluster):
         return result
 
     def _meet(self) -> None:
-        """Let somebody else come in between, if anybody does."""
+        """Pauses briefly, so that another transaction can interleave."""
         with self.begun:
             self.beginnings += 1
             self.begun.notify_all()
@@ -107,7 +107,7 @@ class BrokenStore(Cluster):
 
 
 class Session:
-    """An interactive transaction."""
+    """Imitates an interactive transaction."""
 
     def __init__(self, db: sqlite3.Connection, store: BrokenStore) -> None:
         self.db, self.store = db, store
@@ -123,7 +123,7 @@ def _database() -> sqlite3.Connection:
 
 
 def _run(db: sqlite3.Connection, steps: list[Statement]) -> list[Result]:
-    """All of them or none."""
+    """Runs the statements atomically."""
     results = []
     db.execute("SAVEPOINT all_of_them")
     try:

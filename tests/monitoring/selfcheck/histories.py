@@ -1,10 +1,10 @@
-"""Histories written by hand, for the checker to judge: each transaction is one line.
+"""Parses hand-written histories for the checker. Each transaction is one line:
 
     "a x 1, l x [1 2]"     appends 1 to the list x, then reads it
     "w x 1, r y -, r x 1"  writes the register x, reads y as it was at first, reads x
     "i g 1, s g {1 2}"     inserts the row 1 into the set g, then scans it
 
-`txn` gives it a time, an outcome and a client; without a time all are there at the same time.
+`txn` gives it a time, an outcome and a client. Without times, all transactions are concurrent.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def unknown(text: str, begun: int = 0) -> Line:
 
 
 def history(*lines: Line | str) -> list[Transaction]:
-    """Numbered from 0; who names no client has one of its own."""
+    """Numbers the transactions from 0. Each gets its own client unless it names one."""
     listed = [txn(line) if isinstance(line, str) else line for line in lines]
     return [
         Transaction(number, line.process or f"p{number}", _operations(line.text), line.outcome, line.begun, line.ended)
@@ -79,12 +79,12 @@ def _value(text: str) -> Any:
     return int(text)
 
 
-# -- the dumb twin: every order is tried
+# -- a brute-force reference that tries every order
 
 
 def has_a_serial_order(transactions: Sequence[Transaction]) -> bool:
-    """Does some order of those that happened, with some of those that may have, explain all that was read, and agree
-    with sessions and real time? For a handful of transactions."""
+    """Returns whether some order of the committed transactions, plus any of the unknown ones, explains all reads and
+    respects sessions and real time. It is only feasible for a handful of transactions."""
     sure = [each for each in transactions if each.outcome == HAPPENED]
     perhaps = [each for each in transactions if each.outcome == UNKNOWN]
     for chosen in range(1 << len(perhaps)):
@@ -105,14 +105,14 @@ def _explains(order: Sequence[Transaction]) -> bool:
 
 
 def _is_over_before(one: Transaction, other: Transaction) -> bool:
-    """In time, or by the order in which one client asked."""
+    """Returns whether `one` precedes `other` in real time or in its client's session."""
     if one.outcome != HAPPENED:
         return False
     return one.ended < other.begun or (one.process == other.process and one.ended <= other.begun)
 
 
 def _run(store: dict[tuple[str, Any], Any], each: Transaction) -> bool:
-    """Apply it to the store; False if it read something else than is there."""
+    """Applies the transaction to the store. Returns False if one of its reads does not match."""
     firsts = {LIST: (), VALUE: None, SCAN: frozenset()}
     for kind, key, value in each.operations:
         if kind == APPEND:

@@ -1,5 +1,4 @@
-"""The checker of histories: each anomaly, planted in a small history, is found by its name and nothing else is; sound
-histories have none."""
+"""Checks that the checker finds exactly the anomalies planted in small histories, and none in sound ones."""
 
 from __future__ import annotations
 
@@ -16,14 +15,14 @@ SOUND = {
     "nothing at all": [],
     "one after the other": [txn("a x 1", 0, 1), txn("a x 2, l x [1 2]", 2, 3), txn("l x [1 2]", 4, 5)],
     "at the same time a read may come first": ["a x 1", "l x []"],
-    "who ends when the other begins was there at the same time": [txn("a x 1", 0, 2), txn("l x []", 2, 3)],
-    "whose outcome is unknown was read": [unknown("a x 1"), txn("l x [1]", 20, 30)],
-    "whose outcome is unknown comes late": [
+    "transactions whose times touch are concurrent": [txn("a x 1", 0, 2), txn("l x []", 2, 3)],
+    "a write with an unknown outcome was read": [unknown("a x 1"), txn("l x [1]", 20, 30)],
+    "a write with an unknown outcome comes late": [
         unknown("w x 7"),
         txn("r x -", 20, 30),
         txn("r x 7", 40, 50),
     ],
-    "whose outcome is unknown never came": [unknown("a x 1, i g 1"), txn("l x [], s g {}", 20, 30)],
+    "a write with an unknown outcome never came": [unknown("a x 1, i g 1"), txn("l x [], s g {}", 20, 30)],
     "a client goes on after an unknown outcome, which comes later": [
         txn("w x 1", 0, 1, UNKNOWN, "c"),
         txn("r x -", 2, 3, process="c"),
@@ -141,7 +140,7 @@ PLANTED: dict[str, tuple[list[Any], set[str]]] = {
 def test_a_sound_history_has_no_anomaly(name: str) -> None:
     found = history(*SOUND[name])
     assert check(found).names == []
-    assert has_a_serial_order(found), "so says the twin"
+    assert has_a_serial_order(found), "the brute-force reference disagrees"
 
 
 @pytest.mark.parametrize("name", PLANTED)
@@ -149,10 +148,10 @@ def test_a_planted_anomaly_is_found_and_nothing_else(name: str) -> None:
     lines, names = PLANTED[name]
     found = history(*lines)
     assert set(check(found).names) == names
-    assert not has_a_serial_order(found), "so says the twin"
+    assert not has_a_serial_order(found), "the brute-force reference disagrees"
 
 
-def test_every_anomaly_is_planted_and_has_its_words() -> None:
+def test_every_anomaly_is_planted_and_has_a_description() -> None:
     planted = {name for _, names in PLANTED.values() for name in names}
     assert {name.removesuffix("-realtime").removesuffix("-process") for name in planted} == set(MEANINGS) - {
         BROKEN_INVARIANT
@@ -166,7 +165,7 @@ def test_a_history_that_cannot_be_judged_is_refused(lines: list[str]) -> None:
         check(history(*lines))
 
 
-def test_a_cycle_is_told_with_its_transactions_and_why_each_came_before_the_next() -> None:
+def test_a_cycle_is_reported_with_its_transactions_and_the_reason_for_each_edge() -> None:
     (anomaly,) = check(history("l x [], a y 1", "l y [], a x 1", "l x [1], l y [1]")).anomalies
     assert str(anomaly).splitlines() == [
         "G2-item: transactions did not see each other's writes, as in write skew; so it is not repeatable read.",
@@ -185,7 +184,7 @@ def test_a_cycle_of_real_time_says_so() -> None:
     assert "    rw: T1 read nothing of x before T0 wrote 1" in str(anomaly)
 
 
-def test_each_knot_is_told_by_one_cycle_and_only_the_first_of_many() -> None:
+def test_each_component_gives_one_cycle_and_only_the_first_ten_are_reported() -> None:
     knots = [line for n in range(30) for line in (f"r x{n} -, w y{n} 1", f"r y{n} -, w x{n} 1")]
     assert [anomaly.name for anomaly in check(history(*knots)).anomalies] == ["G2-item"] * 10
 
@@ -196,5 +195,5 @@ def test_long_values_are_cut() -> None:
     assert "[0 1 2 3 4 5 ... 83 84" in str(anomaly)
 
 
-def test_what_was_not_told_is_no_read() -> None:
-    assert str(Operation("list", "x", NOT_TOLD)) == "list of x: not told"
+def test_a_lost_answer_is_shown_as_unknown() -> None:
+    assert str(Operation("list", "x", NOT_TOLD)) == "list of x: unknown"

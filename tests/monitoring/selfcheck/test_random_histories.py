@@ -1,5 +1,8 @@
-"""The checker beside the dumb twin that tries every order, on random histories: what it finds is wrong, and of lists
-and sets that are read at the end it misses nothing. Larger serial histories have no anomaly; mutated ones have."""
+"""Compares the checker with a brute-force reference on random histories.
+
+It must have no false positives, and miss nothing in lists and sets that are read at the end. Larger serial histories
+must pass, and mutated ones must fail.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ def apply(store: Store, kind: str, key: str, value: Any) -> None:
 
 
 def execute(kinds: list[tuple[str, str]], store: Store, first: int) -> list[Operation]:
-    """What a transaction of that form reads in the store, which it changes; its values count from `first`."""
+    """Runs a transaction of this form on the store, and returns its operations. Its values start at `first`."""
     operations = []
     for number, (kind, key) in enumerate(kinds):
         if kind in WRITES:
@@ -57,8 +60,8 @@ def forms(kinds: tuple[str, ...], keys: str = "xy", most: int = 3) -> st.SearchS
 
 @st.composite
 def serial(draw: Callable[..., Any], kinds: tuple[str, ...], most: int) -> list[Transaction]:
-    """A history that happened one after the other, told with intervals that overlap; some did not happen, of some
-    nobody knows, and the last reads everything."""
+    """Generates a serial history with overlapping times. Some outcomes are aborted or unknown, and the last transaction
+    reads everything."""
     store: Store = {}
     made = []
     last = [(kind, key) for kind in kinds if kind not in WRITES for key in "xy"]
@@ -75,7 +78,7 @@ def serial(draw: Callable[..., Any], kinds: tuple[str, ...], most: int) -> list[
 
 @st.composite
 def drawn(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[Transaction]:
-    """A few transactions, of which each runs on a store of its own that saw some of the others: mostly wrong."""
+    """Generates a few transactions that each see a random subset of the others, which is usually not serializable."""
     forms_of = draw(st.lists(forms(kinds), min_size=2, max_size=4))
     orders = [draw(st.permutations(range(number))) for number in range(len(forms_of))]
     done: list[list[Operation]] = []
@@ -99,18 +102,18 @@ SHOWN = (APPEND, LIST, INSERT, SCAN)
 
 
 @given(serial(ALL, 30))
-def test_a_history_that_happened_one_after_the_other_has_no_anomaly(history: list[Transaction]) -> None:
+def test_a_serial_history_has_no_anomaly(history: list[Transaction]) -> None:
     assert check(history).names == []
 
 
 @given(drawn(ALL))
-def test_what_is_found_has_no_serial_order(history: list[Transaction]) -> None:
+def test_a_history_with_an_anomaly_has_no_serial_order(history: list[Transaction]) -> None:
     if check(history).anomalies:
         assert not has_a_serial_order(history)
 
 
 @given(drawn(SHOWN), st.permutations((APPEND, INSERT)))
-def test_of_lists_and_sets_that_are_read_at_the_end_nothing_is_missed(
+def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
     history: list[Transaction], kinds: list[str]
 ) -> None:
     for each in history:
@@ -127,8 +130,8 @@ def test_of_lists_and_sets_that_are_read_at_the_end_nothing_is_missed(
 
 
 @given(serial(SHOWN, 12), st.data())
-def test_a_mutated_history_has_some(history: list[Transaction], data: st.DataObject) -> None:
-    """One read of the last transaction, which began behind all the others, loses something that was there."""
+def test_a_mutated_history_has_an_anomaly(history: list[Transaction], data: st.DataObject) -> None:
+    """The last transaction begins after all others, and one of its reads loses a committed element."""
     last = history[-1]
     history[-1] = last = replace(last, begun=10**6, ended=10**6 + 1)
     full = [place for place, each in enumerate(last.operations) if each.value]
@@ -146,7 +149,7 @@ def test_a_mutated_history_has_some(history: list[Transaction], data: st.DataObj
 
 
 @given(st.dictionaries(st.integers(0, 12), st.lists(st.integers(0, 12), max_size=4)))
-def test_components_are_who_can_reach_each_other(onward: dict[int, list[int]]) -> None:
+def test_components_contain_the_vertices_that_reach_each_other(onward: dict[int, list[int]]) -> None:
     vertices = range(13)
     found = components(vertices, lambda vertex: onward.get(vertex, []))
     together = {frozenset(component) for component in found}

@@ -1,4 +1,4 @@
-"""A self-check finds what a store does wrong, by the workload that is made for it, and nothing on one that does not."""
+"""Checks that each workload detects the bugs that it is made for, and none in a correct store."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def findings(store: Any, *workloads: str, seconds: float = 1.0) -> dict[str, Fin
 
 
 def found(fault: str, *workloads: str) -> dict[str, set[str]]:
-    """The names of the anomalies, by workload. A store that is wrong now and then is looked at until all show it."""
+    """Returns the anomaly names by workload. The bugs are intermittent, so it repeats until all workloads fail."""
     names: dict[str, set[str]] = {}
     for _ in range(int(LONG_S)):
         for name, finding in findings(BrokenStore(fault), *workloads).items():
             if finding.state == FAIL:
-                assert finding.anomalies, "each is told"
+                assert finding.anomalies, "a failure lists its anomalies"
                 names.setdefault(name, set()).update(finding.words.split(", "))
         if names.keys() == set(workloads):
             break
@@ -57,7 +57,7 @@ def test_stale_snapshots_are_found() -> None:
         assert any(each.endswith(("-realtime", "-process")) for each in names[name]), names
 
 
-def test_acknowledged_transactions_that_are_not_there_are_found() -> None:
+def test_lost_acknowledged_transactions_are_found() -> None:
     assert len(found(broken_store.FORGETS, "list-append", "bank", "register", "causal-reverse")) == 4
 
 
@@ -67,18 +67,18 @@ def test_halves_of_transactions_are_found() -> None:
     assert names["list-append"]
 
 
-def test_write_skew_is_found_of_rows_and_of_predicates() -> None:
+def test_write_skew_is_found_for_rows_and_for_predicates() -> None:
     names = found(broken_store.SNAPSHOTS, "write-skew", "predicate")
     assert names["write-skew"] & {"G2-item", "lost-update"}
     assert "G2" in names["predicate"]
 
 
-def test_what_was_refused_and_is_there_is_found() -> None:
+def test_a_refused_transaction_that_took_effect_is_found() -> None:
     assert "G1a" in found(broken_store.LIES, "list-append")["list-append"]
 
 
 class Refusing(BrokenStore):
-    """Makes its tables, and then does not do what it is asked."""
+    """Creates and drops tables, but refuses every other request."""
 
     def __init__(self, error: Exception) -> None:
         super().__init__()
@@ -96,7 +96,7 @@ def test_a_check_that_could_do_nothing_says_so(monkeypatch: pytest.MonkeyPatch) 
     assert (told.state, told.words, told.happened) == (UNKNOWN, "no transaction happened", 0)
 
 
-def test_a_request_that_is_taken_for_wrong_is_told_with_its_error() -> None:
+def test_a_rejected_request_is_reported_with_its_error() -> None:
     told = findings(Refusing(BadRequest("no such thing")), "causal-reverse")["causal-reverse"]
     assert told.state == UNKNOWN
     assert "no such thing" in told.words
@@ -121,7 +121,7 @@ def test_tables_that_an_older_run_left_are_dropped_and_no_others(monkeypatch: py
     assert left == {names[2], "txstore_selfcheck_of_mine", "txstore_selfcheckz"}
 
 
-def test_rows_come_once_however_often_they_are_asked_for() -> None:
+def test_initial_rows_are_inserted_once_despite_retries() -> None:
     class Losing(BrokenStore):
         keys: list[Any] = []
 
@@ -143,7 +143,7 @@ def test_rows_come_once_however_often_they_are_asked_for() -> None:
     assert store.db.execute(f"SELECT count(*) FROM {scratch.name('lists')}").fetchone() == (20,)
 
 
-def test_balances_that_the_ledger_does_not_explain_are_told() -> None:
+def test_balances_that_the_ledger_does_not_explain_are_reported() -> None:
     assert faults_of_book({0: 90, 1: 110, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == []
     assert faults_of_book({0: 90, 1: 100, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == [
         "account 1 has 100, its ledger entries make 110: [[1, 0, 1, 10]]"

@@ -1,4 +1,4 @@
-"""A self-check has a state like a check: an anomaly, a run that could not be made, a good verdict that ends both."""
+"""Tests the health state of self-checks: an anomaly fails, a failed run warns, and a clean verdict ends both."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EMPTY = Finding("bank", "unknown", "no transaction happened")
 
 @pytest.fixture
 def receiver(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
-    """The webhook; what a worker would be handed is told at once."""
+    """Runs a webhook receiver, and sends notifications at once instead of through a worker."""
     with receiving() as found:
         settings.NOTIFY_URL = found.url
         monkeypatch.setattr(tasks.tell, "delay", lambda flip: tasks.tell.apply(args=[flip]).get())
@@ -35,7 +35,7 @@ def receiver(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Receive
 
 @pytest.fixture
 def nightly(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Runs the task: the workloads find what it is given, or fail with it."""
+    """Returns a function that runs the task with the given findings or exception."""
     numbers = iter(range(1_000))
 
     def once(*found: Finding | Exception, **wishes: Any) -> None:
@@ -53,7 +53,7 @@ def nightly(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def moved() -> list[tuple[str, str, str]]:
-    """Every flip, the oldest first."""
+    """Returns every flip, oldest first."""
     return [(each["subject"], each["before"], each["after"]) for each in reversed(flips(100, check=SELF_CHECK))]
 
 
@@ -76,7 +76,7 @@ def test_an_anomaly_flips_at_once_and_the_next_good_verdict_flips_back(nightly: 
     assert SelfCheck.objects.get(state="fail").anomalies == CYCLE
 
 
-def test_an_anomaly_in_the_very_first_run_is_told(nightly: Any, receiver: Receiver) -> None:
+def test_an_anomaly_in_the_very_first_run_is_reported(nightly: Any, receiver: Receiver) -> None:
     nightly(ANOMALY)
     assert moved() == [("bank", "unknown", "fail")]
     assert [each["after"] for each in receiver.got] == ["fail"]
@@ -90,7 +90,7 @@ def test_an_anomaly_in_the_very_first_run_is_told(nightly: Any, receiver: Receiv
         (RuntimeError("a bug"), "bank: was not carried out: RuntimeError: a bug; nothing was judged"),
     ],
 )
-def test_a_run_that_could_not_be_made_warns_and_is_told(
+def test_a_failed_run_warns_and_is_reported(
     nightly: Any, receiver: Receiver, failure: Finding | Exception, words: str
 ) -> None:
     for found in (GOOD, failure, failure, GOOD):
@@ -100,12 +100,12 @@ def test_a_run_that_could_not_be_made_warns_and_is_told(
     assert receiver.got[0]["cause"] == words
 
 
-def test_one_that_can_not_be_made_from_the_beginning_is_told_too(nightly: Any, receiver: Receiver) -> None:
+def test_a_failed_first_run_is_reported_too(nightly: Any, receiver: Receiver) -> None:
     nightly(EMPTY)
     assert [(each["before"], each["after"]) for each in receiver.got] == [("unknown", "warn")]
 
 
-def test_a_run_that_could_not_be_made_ends_no_anomaly_and_is_told_apart_from_it(nightly: Any) -> None:
+def test_a_failed_run_does_not_clear_an_anomaly(nightly: Any) -> None:
     for finding in (GOOD, ANOMALY, EMPTY):
         nightly(finding)
     assert (moved(), states()) == ([("bank", "ok", "fail")], {"bank": "fail"})
@@ -123,7 +123,7 @@ def test_a_run_of_other_workloads_leaves_an_anomaly_where_it_is(nightly: Any) ->
     assert moved() == [("bank", "unknown", "fail")]
 
 
-def test_wishes_that_make_no_sense_are_a_run_that_could_not_be_made(nightly: Any, receiver: Receiver) -> None:
+def test_invalid_options_count_as_a_failed_run(nightly: Any, receiver: Receiver) -> None:
     nightly(GOOD, seconds=0)
     assert states() == dict.fromkeys(WORKLOADS, "warn")
     assert {each["after"] for each in receiver.got} == {"warn"}

@@ -1,4 +1,4 @@
-"""Verdicts are rows, one for each workload of a run, whatever became of it; when they run is for the admin to say."""
+"""Checks that each run stores one verdict per workload, and that the admin controls the schedule."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_run_leaves_a_row_for_each_workload() -> None:
         assert row.took_ms >= 1000
 
 
-def test_what_was_found_is_kept_logged_and_shown_with_its_cycle(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_anomaly_is_stored_logged_and_shown_with_its_cycle(caplog: pytest.LogCaptureFixture) -> None:
     for number in range(30):
         verdict.run_and_keep(store(broken_store.STALE), SHORT, f"run {number}")
         row = SelfCheck.objects.filter(workload="causal-reverse", state="fail").first()
@@ -74,7 +74,7 @@ def test_a_cluster_that_is_not_there_leaves_all_unknown() -> None:
     assert SelfCheck.objects.count() == len(WORKLOADS)
 
 
-def test_old_verdicts_go() -> None:
+def test_old_verdicts_are_deleted() -> None:
     verdict.run_and_keep(store(broken_store.SOUND), SHORT, "run")
     assert verdict.thin(timezone.now() + timedelta(days=364)) == 0
     assert verdict.thin(timezone.now() + timedelta(days=366)) == 2
@@ -95,7 +95,7 @@ def test_the_task_runs_what_its_row_says_and_keeps_it(monkeypatch: pytest.Monkey
     assert (row.run, row.workload, row.state) == ("task 7", "write-skew", "ok")
 
 
-def test_a_new_home_has_one_for_every_night_which_is_off() -> None:
+def test_a_new_home_has_a_nightly_self_check_that_is_disabled() -> None:
     row = PeriodicTask.objects.get(task=SELFCHECK)
     assert (row.enabled, str(row.crontab.hour), str(row.crontab.minute)) == (False, "3", "30")
     assert Wishes(**json.loads(row.kwargs)) == Wishes()
@@ -108,11 +108,11 @@ def test_a_new_home_has_one_for_every_night_which_is_off() -> None:
         ({"kwargs": '{"clients": 100}'}, "from 1 to 32"),
         ({"kwargs": '{"workloads": ["elle"]}'}, "no workload is called"),
         ({"kwargs": '{"second": 3}'}, "second"),
-        ({"kwargs": '{"seconds": "long"}'}, "cannot run so"),
-        ({"args": '["bank"]'}, "keyword arguments alone"),
+        ({"kwargs": '{"seconds": "long"}'}, "cannot run with these settings"),
+        ({"args": '["bank"]'}, "only keyword arguments"),
     ],
 )
-def test_wishes_that_make_no_sense_are_refused_by_the_form(changes: dict[str, Any], words: str) -> None:
+def test_the_form_refuses_invalid_options(changes: dict[str, Any], words: str) -> None:
     row = PeriodicTask.objects.get(task=SELFCHECK)
     fields = {**PeriodicTaskForm(instance=row).initial, **changes}
     form = PeriodicTaskForm({key: value for key, value in fields.items() if value is not None}, instance=row)
@@ -121,6 +121,6 @@ def test_wishes_that_make_no_sense_are_refused_by_the_form(changes: dict[str, An
 
 
 @pytest.mark.parametrize("workloads", [(), ("bank", "bank"), ("nobody",)])
-def test_workloads_that_make_no_sense_are_refused(workloads: tuple[str, ...]) -> None:
+def test_invalid_workloads_are_refused(workloads: tuple[str, ...]) -> None:
     with pytest.raises(ValueError):
         Wishes(workloads=workloads)
