@@ -26,19 +26,19 @@ def listed(page: Transactions) -> dict[str, Any]:
 
 
 def unfinished(rows: Sequence[Sequence[Any]], most: int, now: datetime) -> dict[str, Any]:
-    """Formats the databases that have not committed their part of a distributed transaction. Each row is [id, alias,
-    prepared, decided], and a row beyond `most` signals that there are more."""
+    """Formats the databases that have not committed their part of a distributed transaction. Each row is [id, part,
+    alias, prepared, decided], and a row beyond `most` signals that there are more."""
     return {
         "rows": [
             {
-                "id": id,
+                "id": f"{id},{part}",
                 "short": short(id),
                 "database": alias,
                 "prepared": moment(_ms(prepared)),
                 "decided": moment(_ms(decided)),
                 "age": charts.age_text(_ms(now) - _ms(decided)),
             }
-            for id, alias, prepared, decided in rows[:most]
+            for id, part, alias, prepared, decided in rows[:most]
         ],
         "has_more": len(rows) > most,
     }

@@ -158,8 +158,8 @@ def _play(players: list[Player], seconds: float, progress: Progress) -> None:
     ]
     for thread in threads:
         thread.start()
-    while any(thread.is_alive() for thread in threads):
-        threads[-1].join(PROGRESS_EVERY_S)
+    while alive := [thread for thread in threads if thread.is_alive()]:
+        alive[0].join(PROGRESS_EVERY_S)
         progress(time.monotonic() - begun, sum(len(player.recorder.history) for player in players))
 
 

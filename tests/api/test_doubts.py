@@ -91,7 +91,7 @@ DATABASES = f"{PAGE}databases/"
 def late(count: int) -> list[list[Any]]:
     """Returns rows for databases that have waited for a minute."""
     decided = timezone.now() - timedelta(seconds=60)
-    return [[KEY, f"billing{number}", decided - timedelta(seconds=1), decided] for number in range(count)]
+    return [[KEY, 0, f"billing{number}", decided - timedelta(seconds=1), decided] for number in range(count)]
 
 
 def test_databases_that_have_not_committed_are_listed_with_what_to_do(operator: Any, cluster: FakeCluster) -> None:
@@ -101,7 +101,7 @@ def test_databases_that_have_not_committed_are_listed_with_what_to_do(operator: 
     for words in ("billing0 waits for 60 s", "start it", "manage.py settle_prepared", "Newer entries are not shown"):
         assert words in text, words
     assert "billing25" not in text
-    assert f"/admin/transactions/{KEY}/" in answer.content.decode()
+    assert f"/admin/transactions/?table=txstore_decisions&amp;key={KEY}%2C0" in answer.content.decode()
     ((_, (before, most)),) = cluster.asked
     assert (timezone.now() - before >= timedelta(seconds=5), most) == (True, 26)
 

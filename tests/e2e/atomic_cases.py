@@ -92,7 +92,7 @@ def the_trace_shows_what_the_databases_did() -> None:
         assert time.monotonic() < deadline, steps
         time.sleep(0.1)
         steps = {(step.group, step.step) for step in cluster().trace(id).steps}
-    assert not cluster().query("SELECT id FROM txstore_decisions WHERE alias = 'left'")[:]
+    assert not cluster().query("SELECT id FROM txstore_decisions WHERE alias = 'left' AND database <> 'veto'")[:]
 
 
 def one_database_and_the_store() -> None:

@@ -67,9 +67,9 @@ class Site:
         return [name for alias in DATABASES for (name,) in self.ask(alias, "SELECT gid FROM pg_prepared_xacts")]
 
     def decisions(self) -> list[str]:
-        """Returns the ids of the decisions that the store still keeps."""
+        """Returns the ids of the decisions that the store still keeps. Vetoes must stay for an hour."""
         with self.cluster.client() as client:
-            return [id for (id,) in client.query("SELECT id FROM txstore_decisions")]
+            return [id for (id,) in client.query("SELECT id FROM txstore_decisions WHERE database <> 'veto'")]
 
     def wait_settled(self, most_s: float = SETTLED_S) -> float:
         """Returns the seconds until no transaction is prepared. Raises NotReady after `most_s`."""

@@ -196,7 +196,39 @@ def a_process_forked_during_recovery_does_not_hang() -> None:
     assert os.waitpid(child, 0)[1] == 0
 
 
+def a_veto_fails_one_decision_of_a_group_and_expires_after_it() -> None:
+    from datetime import timedelta
+
+    from nodes.errors import Conflict
+    from txstore.atomic import decisions, group_commit, recovery
+    from txstore.client import cluster
+
+    store = cluster()
+    part = decisions.Part(decisions.prefix(store), "", ("", 0), "other", "elsewhere", decisions.now())
+    groups = [[part._replace(row=decisions.new_row()) for _ in BOTH] for _ in range(3)]
+    decisions.veto(store, groups[1][1].row, "other")
+    with ThreadPoolExecutor(3) as pool:
+        answers = [pool.submit(group_commit.decide, parts) for parts in groups]
+        while group_commit._queue.qsize() < 3:
+            time.sleep(0.01)
+        recovery.watch()  # starts the thread that writes them
+    assert [type(each.exception()) for each in answers] == [type(None), Conflict, type(None)]
+    rows = [each.row for parts in groups for each in parts]
+    decisions.veto(store, rows[0], "other")
+    assert [decisions.is_commit(store, row) for row in rows] == [True, True, False, False, True, True]
+    assert decisions.transaction_of(store, rows[0]) == answers[0].result().transaction
+    recovery.delete_decisions("left")
+    assert rows[3] in decisions.older_than(store, timedelta(), decisions.VETO)
+    kept, decisions.VETO_KEPT = decisions.VETO_KEPT, timedelta()
+    recovery.delete_decisions("left")
+    assert not decisions.older_than(store, timedelta(), decisions.VETO)
+    with pytest.raises(Conflict):
+        group_commit.decide([each._replace(prepared=each.prepared - kept) for each in groups[1]])
+    decisions.delete(store, rows)
+
+
 CASES = [
+    a_veto_fails_one_decision_of_a_group_and_expires_after_it,
     a_transaction_in_on_commit_is_atomic_too,
     a_deadlock_with_a_deferred_constraint_ends,
     a_program_that_is_late_runs_its_function_again,

@@ -129,16 +129,15 @@ def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(
 ) -> None:
     """Imitates a program whose database `billing` died after the decision. Recent decisions are not listed."""
     prepared_us, now = time.time_ns() // 1_000, datetime.now(UTC)
-    id = transfer(client, 1, 2).id
-    committed = (id, time.time_ns() // 1_000, "committed", "default", "")
-    client.note([*((id, prepared_us, "prepared", alias, "") for alias in ("default", "billing")), committed])
     client.execute(decisions.TABLE)
     insert = "INSERT INTO txstore_decisions VALUES ($1, $2, '7/5', $3, $4, $5, $6)"
-    parts = [(id, 1, "billing", 80), (str(uuid4()), 0, "billing", 50), (str(uuid4()), 0, "default", -600)]
+    parts = [(str(uuid4()), 1, "billing", 80), (str(uuid4()), 0, "billing", 50), (str(uuid4()), 0, "default", -600)]
     for key, part, alias, ago_s in parts:
         decided = now - timedelta(seconds=ago_s)
         prepared = decided - timedelta(seconds=0.2)
-        client.execute(insert, [key, part, alias, prepared, decided, prepared + decisions.EXPIRES])
+        id = client.execute_many([(insert, [key, part, alias, prepared, decided, prepared + decisions.EXPIRES])]).id
+        committed = (id, time.time_ns() // 1_000, "committed", "default", "")
+        client.note([*((id, prepared_us, "prepared", each, "") for each in ("default", "billing")), committed])
     for width, theme in product(WIDTHS, THEMES):
         window = Window(browser, web.address, width, theme)
         window.log_in(web.password)
@@ -147,6 +146,7 @@ def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(
         expect(late.locator("h3")).to_contain_text(["billing waits for", "billing waits for"])
         _look(window, "in-doubt-databases")
         late.get_by_role("link").first.click()
+        window.page.locator("a.tx-line", has_text="committed").click()
         databases = window.page.locator(".tx-card", has_text="Committed (UTC)")
         expect(databases.locator("tbody tr", has_text="billing")).to_contain_text("not known yet")
         expect(databases.locator("tbody tr", has_text="default")).not_to_contain_text("not known yet")

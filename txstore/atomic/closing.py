@@ -1,8 +1,6 @@
-"""What follows the commit of a part, and need not wait: its decision is deleted, and the trace of its transaction tells
-what the database did.
+"""After a part is committed, a background thread deletes its decision and adds its times to the trace.
 
-Each process does so for what it has committed itself, every now and then, for all databases at once. If it dies before,
-recovery deletes the decision, and nobody tells the trace.
+Each process does this for the parts that it has committed. If it dies first, recovery deletes the decision.
 """
 
 from __future__ import annotations
@@ -22,16 +20,14 @@ from txstore.client import cluster
 logger = logging.getLogger(__name__)
 
 EVERY_S = 2.0
-PAGE = MOST_NOTES // 2  # there are two for each part
+PAGE = MOST_NOTES // 2  # each part has two notes
 
 
 class Committed(NamedTuple):
-    """A part that the database `alias` has committed, for `transaction` of the store. `by`: who did it, if that says
-    more than the usual."""
+    """The database `alias` has committed a part. `by` names who did it, unless it was the program itself."""
 
-    decision: str
-    number: int
-    transaction: str
+    row: decisions.Row
+    decided: decisions.Decided
     alias: str
     prepared: datetime
     at: datetime
@@ -39,30 +35,33 @@ class Committed(NamedTuple):
 
 
 committed: deque[Committed] = deque()
-"""What this process has committed, and whose decisions are still there."""
 
 
-def watch() -> None:
-    """For ever."""
+def close_forever() -> None:
     while True:
         time.sleep(EVERY_S)
         try:
             close()
         except StoreError as error:
-            logger.info("decisions that nobody needs are left to recovery: %s", error)
+            logger.info("finished decisions are left to recovery: %s", error)
         except Exception:
-            logger.exception("decisions that nobody needs cannot be deleted")
+            logger.exception("finished decisions cannot be deleted")
 
 
 def close() -> None:
-    """All that is committed until now."""
-    while committed:
-        done = [committed.popleft() for _ in range(min(len(committed), PAGE))]
-        decisions.delete(cluster(), [(part.decision, part.number) for part in done])
-        notes = []
-        for part in done:
-            notes.append((part.transaction, _us(part.prepared), "prepared", name_of(part.alias), ""))
-            notes.append((part.transaction, _us(part.at), "committed", name_of(part.alias), part.by))
+    """Handles the parts that were committed before this call."""
+    waiting = [committed.popleft() for _ in range(len(committed))]
+    for start in range(0, len(waiting), PAGE):
+        parts, notes = waiting[start : start + PAGE], []
+        decisions.delete(cluster(), [part.row for part in parts])
+        for part in parts:
+            id, place = part.decided
+            name = f"{name_of(part.alias)} ({place + 1})" if place else name_of(part.alias)
+            if id:
+                notes += [
+                    (id, _us(part.prepared), "prepared", name, ""),
+                    (id, _us(part.at), "committed", name, part.by),
+                ]
         cluster().note(notes)
 
 

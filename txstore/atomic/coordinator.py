@@ -17,7 +17,7 @@ has happened, the parts stay prepared, and recovery settles them.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from threading import get_ident
@@ -25,23 +25,17 @@ from typing import Any, NamedTuple, Protocol
 
 from django.db import DatabaseError, Error, connections, transaction
 
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, Conflict, StoreError, TransactionAborted
-from txstore.atomic import decisions, recovery
+from nodes.errors import DID_NOT_HAPPEN, BadRequest, StoreError
+from txstore.atomic import commands, decisions, group_commit, recovery
 from txstore.atomic.closing import Committed, committed
-from txstore.atomic.databases import IDENTITY, is_within_test, refuse, sqlstate
-from txstore.atomic.decisions import Insert, Part
-from txstore.atomic.snapshot import SHARED
+from txstore.atomic.databases import is_within_test, refuse, sqlstate
+from txstore.atomic.decisions import Decided, Part
 from txstore.atomic.statements import new_label, watched
 from txstore.client import cluster
 from txstore.transactional import Scope, entered, follow, is_within, part_of
 
 logger = logging.getLogger(__name__)
 
-# What the database deferred to the commit happens now: a wait for others is seen like those of the function, and takes
-# no time between the first PREPARE and the decision.
-WRITTEN = f"{IDENTITY} AND pg_current_xact_id_if_assigned() IS NOT NULL; SET CONSTRAINTS ALL IMMEDIATE"
-# Only the role that prepares a part may finish it, and recovery has that of a new session.
-PREPARE = f"SET LOCAL ROLE %s; SELECT {SHARED}; PREPARE TRANSACTION %s"
 NO_PLACE = ("55000", "53200")  # max_prepared_transactions is 0, or so many are there
 
 _open: ContextVar[_Open | None] = ContextVar("txstore.atomic", default=None)
@@ -66,9 +60,9 @@ class Share(Protocol):
     def key(self) -> str:
         """By which its outcome can be fenced; "": it has none of its own."""
 
-    def commit(self, key: str, decision: Insert | None) -> str:
-        """The id of the transaction that has done it; "" if an earlier one under the same key has, so that the parts
-        of this one are to be rolled back."""
+    def commit(self, parts: Sequence[Part]) -> Decided | None:
+        """Commits with the decision for `parts`. Returns None if an earlier request under the same key has
+        committed, so that these parts must be rolled back."""
 
     def forget(self) -> None:
         """Undo it."""
@@ -88,19 +82,14 @@ class OwnTables:
     def key(self) -> str:
         return self._scope.txn.id if self._scope.has_begun else ""
 
-    def commit(self, key: str, decision: Insert | None) -> str:
+    def commit(self, parts: Sequence[Part]) -> Decided:
         if not self._scope.has_begun:
-            assert decision is not None, "there is something to commit"
-            try:
-                return cluster().execute_many([decision], idempotency_key=key).id
-            except TransactionAborted as error:  # nobody but recovery fences this key
-                words = "it took so long to commit that recovery has rolled it back; nothing happened"
-                raise Conflict(words) from error
+            return group_commit.decide(parts)
         txn = self._scope.txn
-        if decision is not None:
-            txn.execute(*decision)
+        if parts:
+            txn.execute(*decisions.insert(parts))
         txn.commit()
-        return txn.id
+        return Decided(txn.id)
 
     def forget(self) -> None:
         self._scope.forget()
@@ -195,23 +184,24 @@ def outermost(aliases: Sequence[str], scope: Scope, share: Share, call: Call) ->
             each = {alias: transactions.enter_context(ExitStack()) for alias in aliases}
             for alias in aliases:
                 each[alias].enter_context(transaction.atomic(alias))
-            with watched(aliases, call.label), entered(scope):
-                yield
-            if any(transaction.get_rollback(alias) for alias in aliases):
+            with watched(aliases, call.label):
+                with entered(scope):
+                    yield
+                is_undone = any(transaction.get_rollback(alias) for alias in aliases)
+                written = [alias for alias in aliases if not is_undone and commands.has_written(connections[alias])]
+            if is_undone:
                 for alias in aliases:
                     transaction.set_rollback(True, alias)
                 share.forget()
                 scope.after.clear()
                 return
-            with watched(aliases, call.label):
-                written = _written(aliases)
             hooks = _taken_hooks(aliases)
-            for alias in each.keys() - written.keys():
+            for alias in each.keys() - written:
                 each[alias].close()  # before the others: if it fails, nothing is committed yet
             if len(written) + share.takes_part > 1:
                 _prepare(written, share, parts)
     except BaseException:
-        _finish("ROLLBACK", parts)
+        _finish(parts, decided=None)
         share.forget()
         raise
     if parts or share.takes_part:
@@ -226,27 +216,16 @@ def outermost(aliases: Sequence[str], scope: Scope, share: Share, call: Call) ->
         raise RuntimeError(f"the transaction is committed; what was to follow failed: {error}") from error
 
 
-def _written(aliases: Sequence[str]) -> dict[str, str]:
-    """Those that have something to commit, with what `Part` calls their database."""
-    written = {}
-    for alias in sorted(aliases):  # as snapshot.py locks them
-        with connections[alias].cursor() as cursor:
-            cursor.execute(WRITTEN)
-            if row := cursor.fetchone():
-                written[alias] = row[0]
-    return written
-
-
-def _prepare(written: Mapping[str, str], share: Share, parts: list[Part]) -> None:
-    """Adds to `parts` what has to be finished, whatever happens."""
-    prefix, decision = decisions.prefix(cluster()), decisions.new_id()
-    for number, (alias, database) in enumerate(written.items()):
-        parts.append(Part(prefix, share.key or decision, decision, number, alias, database, decisions.now()))
+def _prepare(aliases: Sequence[str], share: Share, parts: list[Part]) -> None:
+    """Adds each part to `parts` before its PREPARE, so that the caller can roll it back whatever happens."""
+    prefix = decisions.prefix(cluster())
+    for alias in sorted(aliases):  # snapshot.py locks in the same order
         connection = connections[alias]
-        role = connection.settings_dict["OPTIONS"].get("assume_role") or "none"
+        parts.append(
+            Part(prefix, share.key, decisions.new_row(), alias, commands.identity(connection), decisions.now())
+        )
         try:
-            with connection.cursor() as cursor:
-                cursor.execute(connection.ops.compose_sql(PREPARE, [role, parts[-1].name]))
+            commands.prepare(connection, parts[-1].name)
         except DatabaseError as error:
             if sqlstate(error) not in NO_PLACE:
                 raise
@@ -267,28 +246,25 @@ def _taken_hooks(aliases: Sequence[str]) -> list[Any]:
 
 def _decide(parts: Sequence[Part], share: Share) -> None:
     """Steps 3 and 4."""
-    decision = decisions.insert(parts) if parts else None
     try:
-        transaction_id = share.commit(parts[0].key if parts else "", decision)
+        decided = share.commit(parts)
     except StoreError as error:
         if error.info.outcome == DID_NOT_HAPPEN:
-            _finish("ROLLBACK", parts)
+            _finish(parts, decided=None)
             share.forget()
         raise
-    _finish("COMMIT" if transaction_id else "ROLLBACK", parts, transaction_id)
+    _finish(parts, decided)
 
 
-def _finish(verb: str, parts: Sequence[Part], transaction_id: str = "") -> None:
-    """COMMIT, as the store's transaction decided, or ROLLBACK. Where that fails, recovery does it, so the caller need
-    not know."""
+def _finish(parts: Sequence[Part], decided: Decided | None) -> None:
+    """Commits the parts if they are decided, or else rolls them back. Recovery takes over where that fails."""
+    verb = "COMMIT" if decided else "ROLLBACK"
     for part in parts:
         try:
-            with connections[part.alias].cursor() as cursor:
-                is_done = recovery.finish(cursor, verb, part.name)
+            is_done = commands.finish(connections[part.alias], verb, part.name)
         except Error as error:
             logger.warning("recovery will do the %s of %s in %s: %s", verb, part.name, part.alias, error)
             connections[part.alias].close()
             continue
-        if is_done and transaction_id:
-            done = Committed(part.decision, part.number, transaction_id, part.alias, part.prepared, decisions.now())
-            committed.append(done)
+        if is_done and decided:
+            committed.append(Committed(part.row, decided, part.alias, part.prepared, decisions.now()))

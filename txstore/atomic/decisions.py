@@ -1,16 +1,20 @@
-"""The decisions of distributed transactions: a table of the store, with a row for each database that takes part.
+"""A table of the store holds the decisions of distributed transactions, with one row for each prepared part.
 
-One ordinary transaction of the store inserts all rows of a decision. From then on every part is to be committed. A row
-stays while its database holds the part, so a database may be away for days.
+One transaction of the store inserts all rows of a decision. From then on, every part must be committed. A row stays
+while its database holds the part, so a database may be down for days.
 
-A fence of the key forbids a decision that has not come yet, but the store keeps a fence for an hour only. So a decision
-expires: the table refuses one that arrives more than EXPIRES after its transaction began to prepare, as when a process
-was stopped for a night. *Assumes*: the clocks of programs and nodes differ by less than that.
+Recovery forbids a decision that has not arrived. It fences the key of the store's transaction, or, if that has no key,
+it inserts a veto under the primary key of the part's row. Both last for an hour only, so a decision expires: the table
+refuses one that arrives more than EXPIRES after the first PREPARE. *Assumes*: clocks differ by less than EXPIRES.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import itertools
+import os
+import re
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import NamedTuple
@@ -18,84 +22,146 @@ from uuid import uuid4
 
 from monitoring.checks.databases import OWN
 from nodes.client import Cluster
-from nodes.errors import NotFound, Unavailable
+from nodes.errors import ConstraintViolation, NotFound, StoreError, Unavailable
+from nodes.requests import COMMITTED
+from nodes.workload import Search
 from txstore.atomic.databases import name_of
 
-EXPIRES = timedelta(minutes=10)
+EXPIRES, VETO_KEPT = timedelta(minutes=10), timedelta(hours=1)
 TABLE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
     id TEXT, part INT, database TEXT NOT NULL, alias TEXT NOT NULL, prepared TIMESTAMPTZ NOT NULL,
     decided TIMESTAMPTZ NOT NULL DEFAULT now(), expires TIMESTAMPTZ NOT NULL,
     PRIMARY KEY (id, part), CHECK (decided < expires)
 ) SHARD BY (id)"""
 COLUMNS = "id", "part", "database", "alias", "prepared", "expires"
-PAGE = 500
+VETO = "veto"  # stands in the column `database`
+PAGE, DELETED_AT_ONCE = 500, 64
+DELETE = "DELETE FROM txstore_decisions WHERE id = $1 AND part IN ({})"
 
-Insert = tuple[str, list[str | int | datetime]]
-"""A statement and its parameters."""
+Insert = tuple[str, list[str | int | datetime]]  # a statement and its parameters
+Row = tuple[str, int]  # the primary key
 
 
 class Part(NamedTuple):
-    """What one database has of a distributed transaction. `key` is what fences it: a client key, or the id of a
-    transaction of the store. `database` is the same text for all programs that use this database. `prepared`: when its
-    PREPARE began."""
+    """One database's share of a distributed transaction.
+
+    `key` can fence the store's transaction; it is "" if that only inserts the decision. `database` is the same text
+    for all programs that use this database. `prepared` is the time when its PREPARE began.
+    """
 
     prefix: str
     key: str
-    decision: str
-    number: int
+    row: Row
     alias: str
     database: str
     prepared: datetime
 
     @property
     def name(self) -> str:
-        """In pg_prepared_xacts, where it must be the only one on that server."""
-        return f"{self.prefix}{self.key}:{self.decision}:{self.number}"
+        """Returns its name in pg_prepared_xacts."""
+        return f"{self.prefix}{self.key}:{self.row[0]}:{self.row[1]}"
+
+
+class Decided(NamedTuple):
+    """The store's `transaction` has inserted a decision, after `place` other ones."""
+
+    transaction: str
+    place: int = 0
+
+
+def is_part(name: str, prefix: str) -> bool:
+    """Returns whether a prepared transaction belongs to this cluster. Such a name needs no quoting."""
+    return re.fullmatch(rf"{prefix}[a-z0-9-]*:[a-z0-9-]+:[0-9]{{1,10}}", name) is not None
+
+
+def parse(name: str) -> tuple[str, Row]:
+    """Returns the key and the row in the name of a part."""
+    _, key, id, number = name.rsplit(":", 3)
+    return key, (id, int(number))
 
 
 @lru_cache(maxsize=1)
 def prefix(cluster: Cluster) -> str:
-    """What the names of all prepared transactions of this cluster begin with. The table is there afterwards."""
+    """Returns the beginning of the names of this cluster's parts, and creates the table if it is missing."""
     id = cluster.status(wide=False)["cluster_id"]
     if not id:
         raise Unavailable("the cluster has not begun its work yet; nothing happened")
     try:
         cluster.table("txstore_decisions")
-    except NotFound:  # under load, CREATE TABLE waits for seconds, also if there is nothing to do
+    except NotFound:  # under load, CREATE TABLE waits for seconds, even if the table exists
         cluster.execute(TABLE)
     return f"{OWN}{id}:"
 
 
-def new_id() -> str:
-    return str(uuid4())
+def new_row() -> Row:
+    """Returns an unused key. The rows of a process share their id, and thus a shard, which can commit them alone."""
+    id, numbers = _series(os.getpid())
+    overflows, number = divmod(next(numbers), 1 << 31)
+    return f"{id}-{overflows}", number
+
+
+@lru_cache(maxsize=1)
+def _series(pid: int) -> tuple[str, Iterator[int]]:
+    return uuid4().hex, itertools.count()
+
+
+os.register_at_fork(after_in_child=_series.cache_clear)  # a descendant may get the same process id
 
 
 def insert(parts: Sequence[Part]) -> Insert:
-    """When this statement is committed, all parts are to be."""
-    width = len(COLUMNS)
-    rows = (", ".join(f"${at + n}" for n in range(1, width + 1)) for at in range(0, width * len(parts), width))
+    """Returns the statement whose commit decides that these parts commit."""
     values: list[str | int | datetime] = []
     for part in parts:
-        values += [part.decision, part.number, part.database, name_of(part.alias), part.prepared]
-        values.append(part.prepared + EXPIRES)
-    return f"INSERT INTO txstore_decisions ({', '.join(COLUMNS)}) VALUES ({'), ('.join(rows)})", values
+        values += [*part.row, part.database, name_of(part.alias), part.prepared, part.prepared + EXPIRES]
+    return _insert_text(len(parts)), values
 
 
-def is_there(cluster: Cluster, decision: str, number: int) -> bool:
-    return len(cluster.query("SELECT id FROM txstore_decisions WHERE id = $1 AND part = $2", [decision, number])) == 1
+@lru_cache
+def _insert_text(count: int) -> str:
+    rows = (_parameters(1 + row * len(COLUMNS), len(COLUMNS)) for row in range(count))
+    return f"INSERT INTO txstore_decisions ({', '.join(COLUMNS)}) VALUES ({'), ('.join(rows)})"
 
 
-def of_database(cluster: Cluster, database: str) -> set[tuple[str, int]]:
-    """Decision and number of parts that the database is to commit, or has committed; not more than a page of them."""
-    rows = cluster.query("SELECT id, part FROM txstore_decisions WHERE database = $1 LIMIT $2", [database, PAGE])
-    return {(decision, number) for decision, number in rows}
+def _parameters(first: int, count: int) -> str:
+    return ", ".join(f"${number}" for number in range(first, first + count))
 
 
-def delete(cluster: Cluster, done: Collection[tuple[str, int]]) -> None:
-    """Of parts that their databases have committed, by decision and number."""
-    if done:
-        sql = "DELETE FROM txstore_decisions WHERE id = $1 AND part = $2"
-        cluster.execute_many([(sql, list(part)) for part in sorted(done)])
+def veto(cluster: Cluster, row: Row, alias: str) -> None:
+    """Takes the row's place unless it is taken, so that no decision can arrive afterwards."""
+    try:
+        cluster.execute_many([insert([Part("", "", row, alias, VETO, now())])])
+    except ConstraintViolation as error:
+        if error.info.sqlstate != "23505":
+            raise
+
+
+def is_commit(cluster: Cluster, row: Row) -> bool:
+    found = cluster.query("SELECT database FROM txstore_decisions WHERE id = $1 AND part = $2", list(row))
+    return any(database != VETO for (database,) in found)
+
+
+def transaction_of(cluster: Cluster, row: Row) -> str:
+    """Returns the transaction that inserted the row, or "" if no node remembers it."""
+    with suppress(StoreError):
+        found = cluster.transactions(search=Search("INSERT", "txstore_decisions", f"{row[0]},{row[1]}")).transactions
+        return next((each.id for each in found if each.state == COMMITTED), "")
+    return ""
+
+
+def older_than(cluster: Cluster, age: timedelta, database: str) -> set[Row]:
+    """Returns up to a page of the rows of a database, or of the vetoes."""
+    sql = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND decided < $2 LIMIT $3"
+    return {(id, number) for id, number in cluster.query(sql, [database, now() - age, PAGE])}
+
+
+def delete(cluster: Cluster, rows: Collection[Row]) -> None:
+    """Deletes in small transactions, which lock single rows and never wait for a helper process."""
+    for id, of_id in itertools.groupby(sorted(rows), key=lambda row: row[0]):
+        numbers = [number for _, number in of_id]
+        for start in range(0, len(numbers), DELETED_AT_ONCE):
+            some = numbers[start : start + DELETED_AT_ONCE]
+            some += some[:1] * (-len(some) % 16)  # few lengths mean few texts to plan
+            cluster.execute_many([(DELETE.format(_parameters(2, len(some))), [id, *some])])
 
 
 def now() -> datetime:

@@ -1,7 +1,7 @@
 """Settles what processes left prepared when they died. Any number of processes may do so at once; those of one machine
 take turns, so that together they look about once a second.
 
-For each prepared part that is older than GRACE_S, recovery fences the key of its transaction. Afterwards no decision
+For each prepared part that is older than GRACE_S, recovery fences its key or vetoes its row. Afterwards no decision
 can come any more: the part is committed if its decision is there, and rolled back if not. A coordinator that is alive
 but slower than that is told that its transaction did not happen.
 
@@ -21,7 +21,7 @@ import random
 import threading
 import time
 from collections import Counter
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.conf import settings
@@ -30,9 +30,9 @@ from django.db import Error, connections
 from nodes.client import Cluster
 from nodes.errors import StoreError
 from nodes.requests import ABORTED, COMMITTED, EXPIRED
-from txstore.atomic import closing, deadlocks, decisions
+from txstore.atomic import closing, commands, deadlocks, decisions, group_commit
 from txstore.atomic.closing import Committed, committed
-from txstore.atomic.databases import IDENTITY, of_postgresql, sqlstate
+from txstore.atomic.databases import IDENTITY, of_postgresql
 from txstore.atomic.turns import Turns
 from txstore.client import cluster
 
@@ -47,7 +47,6 @@ HERE = f"{IDENTITY} AND NOT pg_is_in_recovery()"
 PREPARED = """SELECT gid, prepared, extract(epoch FROM clock_timestamp() - prepared)::float8,
         owner = current_user OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS is_ours
     FROM pg_prepared_xacts WHERE database = current_database() AND NOT pg_is_in_recovery()"""
-IS_GONE, IS_BUSY = "42704", "55000"
 
 _watching = 0  # the process that does
 _watched: list[str] = []  # what it settles
@@ -70,60 +69,42 @@ def settle(alias: str, grace_s: float = GRACE_S) -> Settled:
         found = cursor.fetchall()
         prefix = decisions.prefix(store) if found else ""
         for name, since, age_s, is_ours in found:
-            if not is_ours or not name.startswith(prefix):
+            if not is_ours or not decisions.is_part(name, prefix):
                 if age_s > FOREIGN_S:
                     foreign[name] = since
             elif age_s > grace_s:
-                verb = _settle(store, cursor, alias, name, since, *name.removeprefix(prefix).split(":"))
-                counts[verb] += 1
+                counts[_settle(store, alias, name, since)] += 1
     return Settled(counts["COMMIT"], counts["ROLLBACK"], foreign)
 
 
-def _settle(
-    store: Cluster, cursor: Any, alias: str, name: str, since: datetime, key: str, decision: str, number: str
-) -> str:
-    """What was done: COMMIT or ROLLBACK; "" while the store cannot say for ever, or if another process was quicker. An
-    id of a transaction has expired when the store has forgotten how it ended, and takes it no more."""
-    fate = store.fence(key)
-    if fate.state not in (COMMITTED, ABORTED, EXPIRED):
+def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
+    """Returns COMMIT or ROLLBACK, or "" if the outcome is not final yet or another process was quicker."""
+    key, row = decisions.parse(name)
+    fate = store.fence(key) if key else None
+    if fate is None:
+        decisions.veto(store, row, alias)
+    elif fate.state not in (COMMITTED, ABORTED, EXPIRED):  # the store no longer accepts an expired id
         return ""
-    verb = "COMMIT" if decisions.is_there(store, decision, int(number)) else "ROLLBACK"
-    if not finish(cursor, verb, name):
+    verb = "COMMIT" if decisions.is_commit(store, row) else "ROLLBACK"
+    if not commands.finish(connections[alias], verb, name):
         return ""
     if verb == "COMMIT":
-        transaction = fate.transaction or fate.id
-        committed.append(Committed(decision, int(number), transaction, alias, since, decisions.now(), "by recovery"))
+        decided = decisions.Decided(fate.transaction or fate.id if fate else decisions.transaction_of(store, row))
+        committed.append(Committed(row, decided, alias, since, decisions.now(), "by recovery"))
     return verb
 
 
-def finish(cursor: Any, verb: str, name: str) -> bool:
-    """False if another process is quicker."""
-    try:
-        cursor.execute(f"{verb} PREPARED '{name}'")
-    except Error as error:
-        if sqlstate(error) in (IS_GONE, IS_BUSY):
-            return False
-        raise
-    return True
-
-
 def delete_decisions(alias: str) -> None:
-    """Of parts that this database has committed."""
+    """Deletes the rows that dead processes left of this database's committed parts, and old vetoes."""
     store = cluster()
     with connections[alias].cursor() as cursor:
         cursor.execute(HERE)
         for (database,) in cursor.fetchall():
             prefix = decisions.prefix(store)
-            decided = decisions.of_database(store, database)
+            decided = decisions.older_than(store, timedelta(seconds=GRACE_S), database)
             cursor.execute(PREPARED)
-            held = {_part(name) for name, *_ in cursor.fetchall() if name.startswith(prefix)}
-            decisions.delete(store, decided - held)
-
-
-def _part(name: str) -> tuple[str, int]:
-    """Decision and number."""
-    _, decision, number = name.rsplit(":", 2)
-    return decision, int(number)
+            held = {decisions.parse(name)[1] for name, *_ in cursor.fetchall() if decisions.is_part(name, prefix)}
+            decisions.delete(store, (decided - held) | decisions.older_than(store, decisions.VETO_KEPT, decisions.VETO))
 
 
 def watch(**_: Any) -> None:
@@ -134,7 +115,8 @@ def watch(**_: Any) -> None:
         if _watching != os.getpid():
             _watching = os.getpid()
             _watched.clear()
-            threading.Thread(target=closing.watch, name="deletes decisions", daemon=True).start()
+            threading.Thread(target=group_commit.write_forever, name="writes decisions", daemon=True).start()
+            threading.Thread(target=closing.close_forever, name="deletes decisions", daemon=True).start()
             threading.Thread(target=deadlocks.watch, args=[_watched], name="ends deadlocks", daemon=True).start()
         for alias in set(of_postgresql()) - set(_watched):
             _watched.append(alias)

@@ -21,7 +21,7 @@ from nodes.client import Cluster
 from nodes.errors import NotFound, StoreError
 from nodes.json_values import result_to_json
 from nodes.requests import COMMITTED, Reply, Request, Statement
-from txstore.atomic.decisions import Insert
+from txstore.atomic.decisions import Decided, Part, insert
 
 TEXT = "SELECT CAST($1 AS TEXT)"
 KEPT_BYTES = 24 << 10  # the store keeps 32 KiB for a repeat, including its own results
@@ -53,11 +53,11 @@ class Share:
         """Returns the key by which recovery, which acts as the program, can fence the request."""
         return str(UUID(bytes=ids.kept_key(self._named, self._user)))
 
-    def commit(self, key: str, decision: Insert | None) -> str:
-        """Implements the protocol in txstore/atomic/coordinator.py, which describes the result."""
-        statements = [] if decision is None else [Statement(*decision, of_program=True)]
-        self.reply = self._submit(self._named if key else self._own.key, statements)
-        return "" if self.reply.repeated else self.reply.id
+    def commit(self, parts: Sequence[Part]) -> Decided | None:
+        """Implements `Share.commit` of txstore/atomic/coordinator.py."""
+        statements = [Statement(*insert(parts), of_program=True)] if parts else []
+        self.reply = self._submit(self._named if parts else self._own.key, statements)
+        return None if self.reply.repeated else Decided(self.reply.id)
 
     def forget(self) -> None:
         """Picks a new key, because recovery may have fenced a generated one. There is nothing to roll back."""

@@ -27,13 +27,14 @@ from nodes import ids
 from nodes.errors import OutcomeUnknown, StoreError
 from nodes.requests import COMMITTED, IN_DOUBT, Fate
 from txstore import store
+from txstore.atomic.decisions import VETO
 from txstore.models import OPERATE
 from txstore.operations import audit
 
 RESOLVE_S = 10.0
 LATE = timedelta(seconds=5)  # by then recovery has committed what it can
-LATE_SQL = """SELECT id, alias, prepared, decided FROM txstore_decisions WHERE decided < $1
-    ORDER BY decided, id, part LIMIT $2"""
+LATE_SQL = f"""SELECT id, part, alias, prepared, decided FROM txstore_decisions
+    WHERE decided < $1 AND database <> '{VETO}' ORDER BY decided, id, part LIMIT $2"""
 READ_S = 2.0
 NO_TABLE = "42P01"
 

@@ -1,0 +1,81 @@
+"""Sends the commands of two-phase commit on Django's connections.
+
+They go to libpq as plain text, because a psycopg cursor takes several times the CPU time for each. Django still
+translates their errors and calls its execute wrappers.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from django.db import Error
+from psycopg import Connection, errors, generators
+from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.sql import quote
+
+from txstore.atomic.databases import IDENTITY, sqlstate
+from txstore.atomic.snapshot import SHARED
+
+# Deferred constraints run before the first PREPARE, so that deadlocks.py sees their waits and recovery does not lose
+# patience with them.
+WRITTEN = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_current_xact_id_if_assigned()"
+IS_GONE, IS_BUSY = "42704", "55000"
+
+_identities = WeakKeyDictionary[Connection[Any], str]()
+
+
+def has_written(connection: Any) -> bool:
+    """Returns whether the transaction has changed anything. psycopg begins it only with its first statement."""
+    is_unused = connection.connection.info.transaction_status == TransactionStatus.IDLE
+    return not is_unused and bool(_run(connection, WRITTEN))
+
+
+def identity(connection: Any) -> str:
+    """Returns the text that names this database for all programs. Each session is asked once."""
+    if connection.connection not in _identities:
+        _identities[connection.connection] = _run(connection, IDENTITY)
+    return _identities[connection.connection]
+
+
+def prepare(connection: Any, name: str) -> None:
+    """Prepares under the role of a new session, because only that role may finish the part in recovery."""
+    role = connection.settings_dict["OPTIONS"].get("assume_role")
+    _run(connection, f"SET LOCAL ROLE {quote(role) if role else 'NONE'}; SELECT {SHARED}; PREPARE TRANSACTION '{name}'")
+
+
+def finish(connection: Any, verb: str, name: str) -> bool:
+    """Runs COMMIT or ROLLBACK for a prepared part. Returns False if another process was quicker."""
+    try:
+        _run(connection, f"{verb} PREPARED '{name}'")
+    except Error as error:
+        if sqlstate(error) in (IS_GONE, IS_BUSY):
+            return False
+        raise
+    return True
+
+
+def _run(connection: Any, sql: str) -> str:
+    """Returns the first value of the last command, or "" if there is none."""
+    if connection.connection is None:
+        connection.ensure_connection()
+    cursor = _TextCursor(connection.connection)
+    connection.make_cursor(cursor).execute(sql)
+    return cursor.value
+
+
+class _TextCursor:
+    rowcount, description = -1, None  # execute wrappers may read these
+
+    def __init__(self, connection: Connection[Any]) -> None:
+        self.connection, self.value = connection, ""
+
+    def execute(self, sql: str) -> None:
+        connection, encoding = self.connection, self.connection.info.encoding
+        with connection.lock:
+            connection.pgconn.send_query(sql.encode(encoding))
+            results = connection.wait(generators.execute(connection.pgconn))
+        for result in results:
+            if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+                raise errors.error_from_result(result, encoding)
+        self.value = ((results[-1].ntuples and results[-1].get_value(0, 0)) or b"").decode()
