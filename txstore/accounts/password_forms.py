@@ -11,6 +11,9 @@ from __future__ import annotations
 
 import math
 import secrets
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.core import signing
@@ -27,6 +30,8 @@ USER = Limit(100, PERIOD_S)
 BROWSER = Limit(10, PERIOD_S)
 COOKIE, COOKIE_S = "txstore-browser", 180 * 86_400
 
+_hashing = threading.Lock()
+
 
 def attempt(request: HttpRequest, name: str) -> Attempt:
     """Returns an attempt at the password of the user `name`, with the limits that apply."""
@@ -36,6 +41,13 @@ def attempt(request: HttpRequest, name: str) -> Attempt:
     return Attempt(
         (f"user {name} at {address}", USER_AT_ADDRESS), (f"address {address}", ADDRESS), (f"user {name}", USER)
     )
+
+
+@contextmanager
+def _turn_to_hash(request: HttpRequest, name: str) -> Iterator[None]:
+    """Lets unknown browsers check one password at a time, because each check takes a core for half a second."""
+    with nullcontext() if _browser(request, name) else _hashing:
+        yield
 
 
 def refuse(request: HttpRequest, wait_s: float) -> ValidationError:
@@ -55,7 +67,8 @@ class LoginForm(AuthenticationForm):
         one = attempt(self.request, name)
         if wait_s := one.begin():
             raise refuse(self.request, wait_s)
-        cleaned: dict[str, Any] = super().clean()
+        with _turn_to_hash(self.request, name):
+            cleaned: dict[str, Any] = super().clean()
         one.succeeded()
         return cleaned
 
