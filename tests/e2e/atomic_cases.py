@@ -184,7 +184,7 @@ def unsupported_uses_are_refused() -> None:
 
     with transaction.atomic("left"):
         refused("Leave out the outer atomic()", within(lambda: move("x")))
-    refused("no PostgreSQL", within(lambda: None, "left", "lite"))
+    refused("is not PostgreSQL", within(lambda: None, "left", "lite"))
     refused("doesn't exist", within(lambda: None, "left", "nowhere"))
     refused("must name right", within(within(lambda: None), "left"))
     refused("Let distributed_atomic be the outer one", transactional(within(lambda: move("x"))))

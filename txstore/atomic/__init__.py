@@ -1,14 +1,13 @@
-"""`distributed_atomic`: what `django.db.transaction.atomic` is for one database, for several PostgreSQL databases.
+"""`distributed_atomic` extends `django.db.transaction.atomic` to several PostgreSQL databases.
 
     @distributed_atomic(using=["default", "billing"])
     def check_out(order): ...
 
     with distributed_atomic(using=["default", "billing"]): ...
-    with distributed_snapshot(using=["default", "billing"]): ...      # reads only, of one moment
+    with distributed_snapshot(using=["default", "billing"]): ...      # reads one consistent snapshot
 
-All databases commit, or none does, whatever dies meanwhile. docs/postgres.md is the guide.
-coordinator.py has the steps.
-*Left out*: coroutine functions, which Django's own `atomic` does not take either.
+All databases commit or none does, even after a crash. See docs/postgres.md for usage and coordinator.py for the steps.
+Like Django's `atomic`, it does not support coroutine functions.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from txstore.client.blocks import Blocks
 P = ParamSpec("P")
 T = TypeVar("T")
 
-CALLED_AGAIN_S = 10.0  # no new call begins later than so long after the first one
+CALLED_AGAIN_S = 10.0  # no retry begins later than this after the first attempt
 PAUSE_S, MOST_PAUSE_S = 0.02, 1.0
 LOST = ("40001", "40P01")  # serialization failure, deadlock
 
@@ -38,22 +37,22 @@ LOST = ("40001", "40P01")  # serialization failure, deadlock
 class _OfDatabases(Blocks[None]):
     def __init__(self, using: Sequence[str]) -> None:
         if isinstance(using, str) or not using:
-            raise TypeError('`using` is a list of databases, such as ["default", "billing"]')
+            raise TypeError('`using` must be a list of databases, such as ["default", "billing"]')
         self._using = list(dict.fromkeys(using))
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         within = super().__call__(function)
-        for alias in self._using:  # a view has its transaction from us, not from ATOMIC_REQUESTS
+        for alias in self._using:  # ATOMIC_REQUESTS must not wrap a decorated view in another transaction
             transaction.non_atomic_requests(using=alias)(within)
         return within
 
 
 class distributed_atomic(_OfDatabases):  # noqa: N801 (it is used as a function)
-    """A decorator and a context manager. `using` names databases of the project's settings. Inside of another one it
-    joins that: if it raises, only its own changes are undone. `savepoint` and `durable` are those of `atomic`.
+    """Runs a function or a `with` block in one transaction over the database aliases in `using`. A nested block joins
+    the outer one, and rolls back only its own changes if it raises. `savepoint` and `durable` work as in `atomic`.
 
-    The outermost decorated function is called again while its transaction is lost to others (a deadlock, a
-    serialization failure, a conflict in the store), for up to CALLED_AGAIN_S. A block raises the error."""
+    After a deadlock, a serialization failure or a conflict in the store, the outermost decorated function is retried
+    for up to CALLED_AGAIN_S. A `with` block raises the error instead."""
 
     def __init__(self, using: Sequence[str], *, savepoint: bool = True, durable: bool = False) -> None:
         super().__init__(using)
@@ -79,8 +78,8 @@ class distributed_atomic(_OfDatabases):  # noqa: N801 (it is used as a function)
 
 
 class distributed_snapshot(_OfDatabases):  # noqa: N801 (it is used as a function)
-    """A decorator and a context manager, in which the databases are read as of one moment: each distributed transaction
-    is seen in all of them, or in none. Nothing can be written."""
+    """Runs a function or a `with` block on one read-only snapshot of the databases. Each distributed transaction is
+    visible in all of them or in none."""
 
     def _call(self, function: Callable[[], T]) -> T:
         with one_moment(self._using):
@@ -91,7 +90,7 @@ class distributed_snapshot(_OfDatabases):  # noqa: N801 (it is used as a functio
 
 
 def _is_lost(error: Error | StoreError) -> bool:
-    """Nothing of the transaction has happened, and another one may succeed."""
+    """Returns whether the transaction changed nothing and a retry may succeed."""
     if isinstance(error, StoreError):
         return error.info.retryable and error.info.outcome == DID_NOT_HAPPEN
     return sqlstate(error) in LOST

@@ -1,4 +1,4 @@
-"""For INSTALLED_APPS: the command `settle_prepared`, and recovery in each process that serves requests."""
+"""This Django app adds the command `settle_prepared`, and runs recovery in each process that serves requests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class AtomicConfig(AppConfig):
     label = "txstore_atomic"
 
     def ready(self) -> None:
-        """Not at once: web servers fork, and commands such as `migrate` need no recovery."""
+        """Defers recovery to the first request, because web servers fork and commands like `migrate` do not need it."""
         from txstore.atomic.checks import check_databases
         from txstore.atomic.recovery import watch
 

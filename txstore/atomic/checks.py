@@ -1,6 +1,6 @@
-"""What a PostgreSQL database says of itself, and `manage.py check --database default`, which tells what is wrong.
+"""Reads the condition of a PostgreSQL database, and reports problems in `manage.py check --database default`.
 
-All of it is told as a warning, for `migrate` makes the same checks, and an error would stop it.
+All problems are warnings, because `migrate` runs the same checks and an error would stop it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SAYS = """SELECT current_setting('max_prepared_transactions')::int, gid, owner::
 
 
 def condition(alias: str, name: str) -> Condition:
-    """What the database says now. Django's errors, if it cannot be asked."""
+    """Returns `max_prepared_transactions` and the oldest prepared transaction. Raises Django's database errors."""
     with connections[alias].cursor() as cursor:
         cursor.execute(SAYS)
         places, *oldest = cursor.fetchone()
@@ -30,7 +30,7 @@ def condition(alias: str, name: str) -> Condition:
 
 
 def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
-    """Warnings about the databases that the command names."""
+    """Returns warnings about the databases that the command names."""
     found = []
     for alias in databases or ():
         if connections[alias].vendor == "postgresql":

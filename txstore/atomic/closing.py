@@ -24,7 +24,7 @@ PAGE = MOST_NOTES // 2  # each part has two notes
 
 
 class Committed(NamedTuple):
-    """The database `alias` has committed a part. `by` names who did it, unless it was the program itself."""
+    """The database `alias` has committed a part. `by` is "by recovery", or "" if the program committed it."""
 
     row: decisions.Row
     decided: decisions.Decided

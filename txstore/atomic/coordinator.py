@@ -1,17 +1,17 @@
-"""One transaction over several databases, by two-phase commit. The store keeps the decision.
+"""Runs two-phase commit over several databases. The store keeps the decision (docs/architecture/12-other-databases.md).
 
-    step                                                    a crash after it leaves         who settles that
+    step                                                    a crash after it leaves         resolution
     1. the function runs, in a transaction of each database open transactions               PostgreSQL rolls them back
     2. PREPARE TRANSACTION in each that was written         parts without a decision        recovery rolls them back
     3. a transaction of the store inserts the decision      parts that are decided          recovery commits them
     4. COMMIT PREPARED in each of them                      a decision that nobody needs    recovery deletes it
-    5. the functions of `transaction.on_commit` run         functions that have not run     nobody, as with `atomic`
+    5. the functions of `transaction.on_commit` run         functions that have not run     lost, as with `atomic`
 
 Databases that were only read commit before step 3. If only one database was written, it commits alone, and steps 2 to 4
 do not take place.
 
-*Invariants*: nothing is committed before step 3, and nothing is rolled back after it. If nobody can say whether step 3
-has happened, the parts stay prepared, and recovery settles them.
+*Invariants*: nothing is committed before step 3, and nothing is rolled back after it. If the outcome of step 3 is
+unknown, the parts stay prepared, and recovery settles them.
 """
 
 from __future__ import annotations
@@ -36,14 +36,13 @@ from txstore.transactional import Scope, entered, follow, is_within, part_of
 
 logger = logging.getLogger(__name__)
 
-NO_PLACE = ("55000", "53200")  # max_prepared_transactions is 0, or so many are there
+NO_PLACE = ("55000", "53200")  # max_prepared_transactions is 0, or its limit is reached
 
 _open: ContextVar[_Open | None] = ContextVar("txstore.atomic", default=None)
 
 
 class Call:
-    """Of a function, which may run in several transactions, one after the other. They have the same label, so that the
-    last one counts as the oldest."""
+    """One call of a function may take several attempts. They share a label, so a retry keeps its age in a deadlock."""
 
     def __init__(self) -> None:
         self.label = new_label()
@@ -51,25 +50,25 @@ class Call:
 
 
 class Share(Protocol):
-    """What the store does in the transaction, beside keeping the decision."""
+    """A share is the store's own work in the transaction, besides keeping the decision."""
 
     @property
     def takes_part(self) -> bool: ...
 
     @property
     def key(self) -> str:
-        """By which its outcome can be fenced; "": it has none of its own."""
+        """Returns the key that can fence the store's transaction, or "" if it has none."""
 
     def commit(self, parts: Sequence[Part]) -> Decided | None:
         """Commits with the decision for `parts`. Returns None if an earlier request under the same key has
         committed, so that these parts must be rolled back."""
 
     def forget(self) -> None:
-        """Undo it."""
+        """Rolls back the store's work."""
 
 
 class OwnTables:
-    """What `txstore.transactional.current()` has done."""
+    """This share holds the work done through `txstore.transactional.current()`."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
@@ -96,7 +95,7 @@ class OwnTables:
 
 
 class _Open(NamedTuple):
-    """The outermost block of a thread. Another one may inherit the variable, but has connections of its own."""
+    """Describes a thread's outermost block. Another thread may inherit `_open`, but has its own connections."""
 
     aliases: Sequence[str]
     scope: Scope
@@ -108,7 +107,7 @@ def is_open() -> bool:
 
 
 def _outer() -> _Open | None:
-    """The databases are asked, too: an interrupt at the wrong moment may have left the variable as it was."""
+    """Returns this thread's open block. It checks the connection too, because an interrupt can leave `_open` stale."""
     found = _open.get()
     if found is None or found.thread != get_ident() or not connections[found.aliases[0]].in_atomic_block:
         return None
@@ -116,15 +115,14 @@ def _outer() -> _Open | None:
 
 
 class _RolledBack(Exception):
-    """Undoes a block that has not raised, in all that take part."""
+    """Rolls back a block in all participants, although its code did not raise."""
 
 
 @contextmanager
 def block(
     aliases: Sequence[str], call: Call | None = None, savepoint: bool = True, durable: bool = False
 ) -> Iterator[None]:
-    """A transaction over these databases; or a part of the one that is open in this thread, from savepoints on. The
-    last two options are those of Django's `atomic`."""
+    """Opens a transaction, or savepoints if this thread has one. `savepoint` and `durable` work as in `atomic`."""
     outer = _outer()
     if outer is not None:
         if durable:
@@ -136,7 +134,7 @@ def block(
             yield
         return
     if is_within():
-        words = "distributed_atomic within @transactional would commit by itself, whatever becomes of the outer one"
+        words = "distributed_atomic within @transactional would commit even if the outer transaction rolls back"
         raise RuntimeError(f"{words}; nothing was done. Let distributed_atomic be the outer one")
     scope = Scope()
     token = _open.set(_Open(tuple(aliases), scope, get_ident()))
@@ -154,7 +152,7 @@ def block(
 
 @contextmanager
 def _part(aliases: Sequence[str], scope: Scope, savepoint: bool = True) -> Iterator[None]:
-    """If one database has to roll it back, as after an error that was caught, all do, and so does the store."""
+    """Runs a nested block. If one database must roll it back, as after a caught error, all do, including the store."""
     with suppress(_RolledBack), part_of(scope), ExitStack() as savepoints:
         for alias in aliases:
             savepoints.enter_context(transaction.atomic(alias, savepoint=savepoint))
@@ -165,7 +163,7 @@ def _part(aliases: Sequence[str], scope: Scope, savepoint: bool = True) -> Itera
 
 @contextmanager
 def _within_test(aliases: Sequence[str], scope: Scope) -> Iterator[None]:
-    """Nothing can be prepared there; the store commits."""
+    """Runs a block in Django's TestCase, where the databases cannot prepare. Only the store commits."""
     with _part(aliases, scope), entered(scope):
         yield
     if scope.has_begun:
@@ -174,10 +172,10 @@ def _within_test(aliases: Sequence[str], scope: Scope) -> Iterator[None]:
 
 @contextmanager
 def outermost(aliases: Sequence[str], scope: Scope, share: Share, call: Call) -> Iterator[None]:
-    """The steps of the table above."""
+    """Runs the five steps in the module docstring."""
     for alias in aliases:
         refuse(alias, "distributed_atomic")
-    recovery.watch()  # before it can wait for rows that a dead process has locked
+    recovery.watch()  # start it first, because the block may wait for rows that a dead process has locked
     parts = list[Part]()
     try:
         with ExitStack() as transactions:
@@ -197,7 +195,7 @@ def outermost(aliases: Sequence[str], scope: Scope, share: Share, call: Call) ->
                 return
             hooks = _taken_hooks(aliases)
             for alias in each.keys() - written:
-                each[alias].close()  # before the others: if it fails, nothing is committed yet
+                each[alias].close()  # readers commit first, so their failure still aborts all writes
             if len(written) + share.takes_part > 1:
                 _prepare(written, share, parts)
     except BaseException:
@@ -207,12 +205,12 @@ def outermost(aliases: Sequence[str], scope: Scope, share: Share, call: Call) ->
     if parts or share.takes_part:
         _decide(parts, share)
     call.is_committed = True
-    _open.set(None)  # what follows may begin another one, and must not join this one
+    _open.set(None)  # a hook may begin a new transaction, and must not join this one
     first = connections[aliases[0]]
     first.run_on_commit = hooks
     try:
         first.run_and_clear_commit_hooks()
-    except StoreError as error:  # of another transaction, which may not have happened
+    except StoreError as error:  # its outcome describes the hook's transaction and would mislead the caller
         raise RuntimeError(f"the transaction is committed; what was to follow failed: {error}") from error
 
 
@@ -230,13 +228,13 @@ def _prepare(aliases: Sequence[str], share: Share, parts: list[Part]) -> None:
             if sqlstate(error) not in NO_PLACE:
                 raise
             raise BadRequest(
-                f"the database {alias} has no place for a prepared transaction; nothing happened. Set"
+                f"the database {alias} has no free slot for a prepared transaction; nothing happened. Set"
                 " `max_prepared_transactions = 100` or more in its postgresql.conf, and restart it"
             ) from error
 
 
 def _taken_hooks(aliases: Sequence[str]) -> list[Any]:
-    """The functions of `on_commit`, which Django would call when the first database has committed."""
+    """Removes and returns the `on_commit` hooks, which Django would run before all databases have committed."""
     hooks = []
     for alias in aliases:
         hooks += connections[alias].run_on_commit
@@ -245,7 +243,7 @@ def _taken_hooks(aliases: Sequence[str]) -> list[Any]:
 
 
 def _decide(parts: Sequence[Part], share: Share) -> None:
-    """Steps 3 and 4."""
+    """Records the decision and finishes the parts (steps 3 and 4)."""
     try:
         decided = share.commit(parts)
     except StoreError as error:

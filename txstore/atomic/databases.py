@@ -1,41 +1,41 @@
-"""Which of a project's databases can take part, and which not."""
+"""Decides which of a project's databases can take part in a distributed transaction."""
 
 from __future__ import annotations
 
 from django.db import Error, connections
 
-# The same text for all programs that use the database, and for no other database.
+# This query returns a unique id of the database, which is the same for all programs that use it.
 IDENTITY = """SELECT system_identifier || '/' || oid FROM pg_control_system(), pg_database
     WHERE datname = current_database()"""
-REGISTERED = "registered."  # the aliases of databases that an admin has registered begin so (txstore/databases)
+REGISTERED = "registered."  # the alias prefix of databases that an admin has registered (txstore/databases)
 
 
 def name_of(alias: str) -> str:
-    """What people call the database."""
+    """Returns the name that users see."""
     return alias.removeprefix(REGISTERED)
 
 
 def sqlstate(error: Error) -> str:
-    """PostgreSQL's code for the error; "" if it has none, as when the connection broke."""
+    """Returns PostgreSQL's code for the error, or "" if it has none, as when the connection broke."""
     return getattr(error.__cause__, "sqlstate", None) or ""
 
 
 def of_postgresql() -> list[str]:
-    """Those of the project that may hold parts of distributed transactions."""
+    """Returns the aliases of the databases that may hold parts of distributed transactions."""
     return [alias for alias in connections if connections[alias].vendor == "postgresql"]
 
 
 def is_within_test(alias: str) -> bool:
-    """Django's TestCase rolls back what a test did in its databases, so nothing can be committed there."""
+    """Returns whether the innermost atomic block belongs to Django's TestCase, which never commits."""
     blocks = connections[alias].atomic_blocks
     return bool(blocks) and blocks[-1]._from_testcase
 
 
 def refuse(alias: str, who: str) -> None:
-    """A database in which `who` cannot begin a transaction of its own."""
+    """Raises RuntimeError if the caller, named `who`, cannot begin its own transaction in this database."""
     connection = connections[alias]
     if connection.vendor != "postgresql":
-        raise RuntimeError(f"the database {alias} is no PostgreSQL; nothing was done")
+        raise RuntimeError(f"the database {alias} is not PostgreSQL; nothing was done")
     if connection.in_atomic_block:
         raise RuntimeError(
             f"the database {alias} is in a transaction already, so {who} cannot begin one; nothing was done."

@@ -1,12 +1,11 @@
-"""Deadlocks between databases, which none of them can see: in one a waits for b, in another b waits for a.
+"""Ends deadlocks that no single database can see: A waits for B in one database, and B waits for A in another.
 
-When a statement of this process takes longer than SLOW_S, a thread asks all databases who waits for whom. A circle that
-is there at two looks has been there all the time between, for whoever waits lets nothing go: so it is a deadlock. The
-youngest transaction in it ends. Its own process sees to that: it cancels the statement, which then raises the error
-that PostgreSQL has for its own deadlocks.
+When a statement of this process takes longer than SLOW_S, a thread reads the lock waits of all databases. A cycle that
+appears in two readings is a deadlock, because a waiting transaction releases nothing in between. The process of the
+youngest transaction in the cycle cancels its own statement, which then raises PostgreSQL's usual deadlock error.
 
-*Left out*: waits for rows of txstore's tables, which end by their time limit; sessions of other database users, whose
-statements PostgreSQL does not show (there `lock_timeout` helps).
+*Left out*: Waits for rows of txstore's tables end by their time limit. Sessions of other database users need
+`lock_timeout`, because PostgreSQL hides their statements.
 """
 
 from __future__ import annotations
@@ -36,8 +35,7 @@ CANCEL = """SELECT pg_cancel_backend(pid) FROM pg_stat_activity
 
 
 class Wait(NamedTuple):
-    """A session waits for another one. `waiter` and `blocker` are labels, or alias and process id for what is no
-    distributed transaction."""
+    """One session waits for another. Each is named by its label, or by "ALIAS PID" outside `distributed_atomic`."""
 
     alias: str
     pid: int
@@ -47,14 +45,14 @@ class Wait(NamedTuple):
 
 
 def watch(aliases: Sequence[str]) -> None:
-    """For ever."""
+    """Checks for deadlocks every LOOK_S, and never returns."""
     while True:
         time.sleep(LOOK_S)
         try:
             if slow := _slow():
                 resolve(aliases, slow)
         except Exception:
-            logger.exception("deadlocks between databases cannot be looked for")
+            logger.exception("the check for deadlocks between databases failed")
 
 
 def _slow() -> list[Statements]:
@@ -63,7 +61,7 @@ def _slow() -> list[Statements]:
 
 
 def resolve(aliases: Sequence[str], slow: Iterable[Statements]) -> None:
-    """End those of `slow` that are the youngest in a deadlock."""
+    """Cancels each transaction in `slow` that is the youngest in a deadlock."""
     try:
         waits = _waits(aliases)
         found = [(each, circle) for each in slow if (circle := circle_of(each.label, waits))]
@@ -79,14 +77,14 @@ def resolve(aliases: Sequence[str], slow: Iterable[Statements]) -> None:
 
 
 def _end(statements: Statements, own: Wait) -> None:
-    statements.is_victim = True  # before its error is raised
+    statements.is_victim = True  # the flag must be set before the cancelled statement raises
     with connections[own.alias].cursor() as cursor:
         cursor.execute(CANCEL, [own.pid, own.since])
         statements.is_victim = cursor.fetchone() is not None
 
 
 def _waits(aliases: Sequence[str]) -> list[Wait]:
-    """In those databases that answer."""
+    """Returns the lock waits of all databases that answer."""
     found = []
     for alias in aliases:
         try:
@@ -94,7 +92,7 @@ def _waits(aliases: Sequence[str]) -> list[Wait]:
                 cursor.execute(WAITS)
                 rows = cursor.fetchall()
         except Error as error:
-            logger.warning("deadlocks between %s and other databases cannot be looked for now: %s", alias, error)
+            logger.warning("the check for deadlocks between %s and other databases failed: %s", alias, error)
             continue
         for pid, since, waiter, blocker_pid, blocker in rows:
             found.append(Wait(alias, pid, since, waiter or f"{alias} {pid}", blocker or f"{alias} {blocker_pid}"))
@@ -102,8 +100,8 @@ def _waits(aliases: Sequence[str]) -> list[Wait]:
 
 
 def circle_of(label: str, waits: Sequence[Wait]) -> list[Wait]:
-    """The shortest circle of waits over several databases in which this transaction is the youngest one; it begins with
-    the transaction's own wait. []: there is none."""
+    """Returns the shortest cycle of waits that spans several databases and in which this transaction is the youngest,
+    or [] if there is none. The cycle begins with the transaction's own wait."""
     paths = deque([[wait] for wait in waits if wait.waiter == label])
     seen = set[tuple[str, frozenset[str]]]()
     while paths:
@@ -111,7 +109,7 @@ def circle_of(label: str, waits: Sequence[Wait]) -> list[Wait]:
         at, aliases = path[-1].blocker, frozenset(wait.alias for wait in path)
         if at == label:
             if len(aliases) > 1:
-                return path  # of a circle within one database that database takes care itself
+                return path  # PostgreSQL itself ends a cycle within one database
             continue
         if (at, aliases) in seen or _is_younger(at, label):
             continue
@@ -121,5 +119,5 @@ def circle_of(label: str, waits: Sequence[Wait]) -> list[Wait]:
 
 
 def _is_younger(one: str, label: str) -> bool:
-    """Sessions that are no distributed transaction have no age: they never end one of these deadlocks."""
+    """Sessions outside distributed transactions have no age, so they never become the victim."""
     return " " not in one and one > label

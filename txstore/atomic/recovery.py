@@ -1,16 +1,14 @@
-"""Settles what processes left prepared when they died. Any number of processes may do so at once; those of one machine
-take turns, so that together they look about once a second.
+"""Commits or rolls back the parts that dead processes left prepared. Any number of processes may do so at once. Those
+of one machine take turns, so that together they check about once a second.
 
 For each prepared part that is older than GRACE_S, recovery fences its key or vetoes its row. Afterwards no decision
-can come any more: the part is committed if its decision is there, and rolled back if not. A coordinator that is alive
-but slower than that is told that its transaction did not happen.
+can arrive, so the part is committed if its decision exists, and rolled back otherwise. A coordinator that is alive
+but slower than GRACE_S learns that its transaction did not happen.
 
-A decision is deleted when its database does not hold the part any more. The process that has committed the part knows
-that. Where it has died, recovery reads the decisions and then the parts: a part is prepared before it is decided, so
-one that is missing then has been committed.
+The process that commits a part also deletes its decision. If it dies first, recovery does: it reads the decisions and
+then the parts. A part is prepared before it is decided, so one that is missing by then has been committed.
 
-*Invariant*: prepared transactions of other programs, and of other database users, are never touched; old ones are
-reported.
+*Invariant*: recovery never touches prepared transactions of other programs or database users. It reports old ones.
 """
 
 from __future__ import annotations
@@ -39,22 +37,22 @@ from txstore.client import cluster
 logger = logging.getLogger(__name__)
 
 GRACE_S = 2.5
-FOREIGN_S = 60.0  # a prepared transaction of others blocks writers and vacuum, so its age is reported
+FOREIGN_S = 60.0  # older prepared transactions of other programs are reported, because they block writers and vacuum
 ROUND_S = 1.0
-ROUNDS_OF_DELETION = 15  # about so many rounds lie between two looks at old decisions
+ROUNDS_OF_DELETION = 15  # old decisions are deleted once in this many rounds, on average
 HERE = f"{IDENTITY} AND NOT pg_is_in_recovery()"
-# `is_ours`: PostgreSQL lets nobody else finish it.
+# PostgreSQL lets only the owner or a superuser finish a prepared transaction; `is_ours` checks that.
 PREPARED = """SELECT gid, prepared, extract(epoch FROM clock_timestamp() - prepared)::float8,
         owner = current_user OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS is_ours
     FROM pg_prepared_xacts WHERE database = current_database() AND NOT pg_is_in_recovery()"""
 
-_watching = 0  # the process that does
-_watched: list[str] = []  # what it settles
+_watching = 0  # the id of the process that started the threads
+_watched: list[str] = []  # the aliases that have a recovery thread
 _lock = threading.Lock()
 
 
 class Settled(NamedTuple):
-    """What one look at a database has done. `foreign`: what others left prepared, and since when."""
+    """Counts what one round settled. `foreign` maps other programs' old transactions to when they were prepared."""
 
     committed: int
     rolled_back: int
@@ -62,7 +60,7 @@ class Settled(NamedTuple):
 
 
 def settle(alias: str, grace_s: float = GRACE_S) -> Settled:
-    """Settle the parts in this database that are older than that."""
+    """Commits or rolls back the parts in this database that are older than `grace_s`."""
     store, counts, foreign = cluster(), Counter[str](), dict[str, datetime]()
     with connections[alias].cursor() as cursor:
         cursor.execute(PREPARED)
@@ -95,7 +93,7 @@ def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
 
 
 def delete_decisions(alias: str) -> None:
-    """Deletes the rows that dead processes left of this database's committed parts, and old vetoes."""
+    """Deletes old vetoes, and the decisions that dead processes left behind for this database's committed parts."""
     store = cluster()
     with connections[alias].cursor() as cursor:
         cursor.execute(HERE)
@@ -108,8 +106,7 @@ def delete_decisions(alias: str) -> None:
 
 
 def watch(**_: Any) -> None:
-    """Start to settle in this process, also in databases that are new in `connections`, unless it does so already. A
-    process that was forked has to be told again."""
+    """Starts any missing background threads, also for newly added databases. A forked process must call it again."""
     global _watching
     with _lock:
         if _watching != os.getpid():
@@ -124,7 +121,7 @@ def watch(**_: Any) -> None:
 
 
 def _forget_lock() -> None:
-    """Another thread may have had it as this process was forked."""
+    """Replaces the lock, because another thread may have held it during the fork."""
     global _lock
     _lock = threading.Lock()
 
@@ -133,10 +130,10 @@ os.register_at_fork(after_in_child=_forget_lock)
 
 
 def _watch(alias: str) -> None:
-    """Between the looks no connection is kept, so that nobody has to wait for this thread to drop a test database."""
+    """Settles one database in rounds. It disconnects after each, so that it never blocks dropping a test database."""
     told: set[str] = set()
     while alias in connections.settings:
-        turns = _turns(alias)  # before the pause, in which a registration may go
+        turns = _turns(alias)  # the database may be unregistered during the pause
         time.sleep(random.uniform(0.5, 1.0) * ROUND_S)
         if not turns.is_due():
             continue
@@ -159,14 +156,14 @@ def _watch(alias: str) -> None:
 
 
 def _turns(alias: str) -> Turns:
-    """Of all processes that settle the same parts: in this database, decided by the same cluster."""
+    """Returns the schedule shared by all processes that use this database and the same cluster."""
     of_database = [connections[alias].settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER")]
     of_cluster = [getattr(settings, name, "") for name in ("TXSTORE_NODES_AT", "STORE_CLIENT")]
     return Turns(repr([*of_database, *of_cluster]), ROUND_S / 2)
 
 
 def reports(alias: str, settled: Settled) -> list[str]:
-    """In words, what somebody else has to settle."""
+    """Returns a warning for each old prepared transaction of another program."""
     return [
         f"{alias} holds the prepared transaction {name!r} of another program since {since}; its locks stay until that"
         " program, or you, end it with COMMIT PREPARED or ROLLBACK PREPARED"

@@ -1,12 +1,11 @@
-"""A moment in which no distributed transaction is committed in one database and not yet in another.
+"""Takes a snapshot of several databases while no distributed transaction is partly committed.
 
-A distributed transaction takes a shared lock, PostgreSQL's advisory lock LOCK, in each database before it prepares
-there, and keeps it until it is committed there. Who wants to read takes the same lock alone, in all databases. While he
-has it nothing is half committed, and nothing begins to be; so he begins a transaction in each database, of which
-PostgreSQL shows the state of that moment to its end, and lets the locks go.
+A writer holds the advisory lock LOCK in shared mode in each database, from before its PREPARE until its commit there.
+A reader takes that lock exclusively in all databases, so nothing is partly committed. It then begins a REPEATABLE READ
+transaction in each database, which preserves that moment, and releases the locks.
 
-New commits wait meanwhile. If one that is under way takes long, such as that of a process that has died, he lets them
-pass, and tries again with more patience.
+New commits wait meanwhile. If a running commit takes long, for example because its process died, the reader lets them
+pass and retries with a longer timeout.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ from txstore.atomic.databases import is_within_test, refuse, sqlstate
 LOCK = int.from_bytes(b"txstore")
 SHARED = f"pg_advisory_xact_lock_shared({LOCK})"
 ALONE = f"SET LOCAL lock_timeout = {{}}; SELECT pg_advisory_lock({LOCK})"  # one transaction, which ends at once
-# The SELECT fixes what is seen.
+# The SELECT takes the snapshot.
 BEGIN = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
 LET_GO = f"SELECT pg_advisory_unlock({LOCK})"
 LOCK_TIMEOUT = "55P03"
-HOLD_MS, MOST_HOLD_MS = 200, 1_000  # for how long new commits wait in vain
+HOLD_MS, MOST_HOLD_MS = 200, 1_000  # the first and the longest lock timeout; new commits wait that long
 TRIED_S = 10.0
 
 
 @contextmanager
 def one_moment(aliases: Sequence[str]) -> Iterator[None]:
-    """A transaction in each database that only reads, all of one moment."""
+    """Opens a read-only transaction in each database. All of them see the same moment."""
     if all(map(is_within_test, aliases)):
-        yield  # what the test has done so far is in transactions of its own
+        yield  # the test's changes are visible only in its own open transactions
         return
     for alias in aliases:
         refuse(alias, "distributed_snapshot")
@@ -47,15 +46,15 @@ def one_moment(aliases: Sequence[str]) -> Iterator[None]:
                 with connections[alias].cursor() as cursor:
                     cursor.execute(BEGIN)
                     cursor.nextset()
-                    if cursor.fetchone()[0]:  # it is behind, and knows no locks of the others
+                    if cursor.fetchone()[0]:  # a standby lags, and does not see the primary's advisory locks
                         raise RuntimeError(
-                            f"the database {alias} is a standby, which has no moment in common with others"
+                            f"the database {alias} is a standby, so it cannot share a snapshot with other databases"
                         )
         yield
 
 
 def _one_of_each(aliases: Sequence[str]) -> list[str]:
-    """Two aliases of the same database would wait for each other."""
+    """Returns one alias per database, because two aliases of the same database would wait for each other."""
     places = {}
     for alias in sorted(aliases):
         settings = connections[alias].settings_dict
@@ -64,13 +63,13 @@ def _one_of_each(aliases: Sequence[str]) -> list[str]:
 
 
 def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
-    """In all of them. Whoever commits locks in the same order."""
+    """Locks all databases in the same order as writers do. Raises OperationalError after TRIED_S."""
     until, hold_ms = time.monotonic() + TRIED_S, HOLD_MS
     while late := next((alias for alias in aliases if not _is_locked(alias, hold_ms, locks)), ""):
         locks.close()
         if time.monotonic() > until:
             words = (
-                f"no common moment of {', '.join(aliases)} was found within {TRIED_S:.0f} s: a distributed transaction"
+                f"no snapshot of {', '.join(aliases)} could be taken within {TRIED_S:.0f} s: a distributed transaction"
             )
             raise OperationalError(f"{words} is prepared in {late} and not settled (see `manage.py settle_prepared`)")
         time.sleep(random.uniform(0.1, 0.5) * hold_ms / 1000)
@@ -78,8 +77,8 @@ def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
 
 
 def _is_locked(alias: str, hold_ms: int, locks: ExitStack) -> bool:
-    """False if a commit is under way there for longer than that."""
-    # Before it is there: a timeout, or the exception of a signal, may come as the lock is granted.
+    """Takes the lock, or returns False if a commit holds it for longer than `hold_ms`."""
+    # The release is registered first, because a timeout or a signal may raise just as the lock is granted.
     locks.callback(_let_go, alias)
     try:
         with connections[alias].cursor() as cursor:
@@ -92,7 +91,7 @@ def _is_locked(alias: str, hold_ms: int, locks: ExitStack) -> bool:
 
 
 def _let_go(alias: str) -> None:
-    """The lock belongs to the session, so it ends with it at the latest."""
+    """Releases the lock. If that fails, it closes the session, which releases the lock too."""
     connection = connections[alias]
     try:
         with connection.cursor() as cursor:

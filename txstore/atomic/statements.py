@@ -1,10 +1,10 @@
-"""The statements that a function sends to its databases within `distributed_atomic`.
+"""Labels and checks the statements that a function sends to its databases within `distributed_atomic`.
 
 Each begins with a comment that names its transaction, `/*txstore:…*/`. So PostgreSQL's log and its list of sessions
 show what belongs together, and deadlocks.py finds who waits for whom across databases.
 
-*Invariant*: no statement ends one of the transactions, for that would leave the others behind. One of several commands
-in one text can do so; that is noticed afterwards, and the others are rolled back.
+*Invariant*: no statement may end the transaction of one database alone. A text with several commands can still do so.
+That is detected afterwards, and the other databases are rolled back.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ LEADING = r"(?:[\s;]|--[^\r\n]*[\r\n]|/\*.*?\*/)*+"
 VERBS = r"COMMIT|END|ABORT|BEGIN|START\s+TRANSACTION|PREPARE\s+TRANSACTION|ROLLBACK(?!.*\bTO\b)"
 ENDS = re.compile(rf"{LEADING}(?:{VERBS})\b", re.I | re.S)
 DEADLOCK = (
-    "deadlock detected between databases: this transaction, the youngest in it, was ended; nothing of it happened."
+    "deadlock detected between databases: this transaction was the youngest and was aborted; nothing happened."
     " Run it again, as the decorator does by itself"
 )
 
 
 class Statements:
-    """Those of one transaction. `label` names it, and sorts by age. `since`: when the statement under way began, by
-    time.monotonic(); None: there is none. `is_victim`: it was chosen to end a deadlock."""
+    """Tracks the statements of one transaction. `label` names it and sorts by age. `since` is the time.monotonic() at
+    which the running statement began, or None. `is_victim` is set when it is cancelled to end a deadlock."""
 
     def __init__(self, label: str) -> None:
         self.label = label
@@ -41,11 +41,11 @@ class Statements:
         self.is_victim = False
 
     def execute(self, execute: Any, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-        """An `execute_wrapper` of Django's connections."""
+        """Runs a statement with its label, as an `execute_wrapper` of Django's connections."""
         if isinstance(sql, Composable):
             sql = sql.as_string(context["connection"].connection)
         if ENDS.match(sql):
-            words = f"{sql.strip()!r} is not for code within distributed_atomic, which commits all databases together"
+            words = f"{sql.strip()!r} is not allowed within distributed_atomic, which commits all databases together"
             raise transaction.TransactionManagementError(f"{words}; the statement was not executed")
         self.since = time.monotonic()
         try:
@@ -64,8 +64,7 @@ class Statements:
         return found
 
 
-under_way: set[Statements] = set()
-"""Of all transactions of this process."""
+under_way: set[Statements] = set()  # one entry for each open transaction of this process
 
 
 def new_label() -> str:
@@ -74,7 +73,7 @@ def new_label() -> str:
 
 @contextmanager
 def watched(aliases: Sequence[str], label: str) -> Iterator[None]:
-    """All statements to these databases, in this thread."""
+    """Labels and checks all statements that this thread sends to these databases."""
     statements = Statements(label)
     with ExitStack() as wrappers:
         for alias in aliases:

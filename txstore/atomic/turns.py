@@ -1,6 +1,6 @@
-"""Processes of one machine take turns in what one of them can do for all. The time of a file tells when that was done.
+"""Processes of one machine take turns at a shared task. A file's modification time records the last run.
 
-*Invariant*: if the file cannot be used, each process does it. Files of other users of the machine say nothing.
+*Invariant*: if the file cannot be used, each process runs the task. Files that other users own are ignored.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 
 class Turns:
-    """`what` is done at least `every_s` seconds apart, as far as the processes of this machine can tell."""
+    """The task `what` is due unless a process of this machine finished it in the last `every_s` seconds."""
 
     def __init__(self, what: str, every_s: float) -> None:
         name = f"txstore-{os.getuid()}-{sha256(what.encode()).hexdigest()[:16]}"

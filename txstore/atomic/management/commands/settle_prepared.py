@@ -1,4 +1,4 @@
-"""`manage.py settle_prepared`: recovery by hand, or as a service for projects that serve no requests."""
+"""`manage.py settle_prepared` runs recovery once, or as a service for projects that serve no requests."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from txstore.atomic.recovery import GRACE_S, ROUND_S, delete_decisions, reports,
 
 class Command(BaseCommand):
     help = (
-        "Commit or roll back what processes that died left prepared in the PostgreSQL databases, as txstore decided."
+        "Commit or roll back the transactions that dead processes left prepared in PostgreSQL, as txstore decided."
         " Prepared transactions of other programs are only reported. Exit status 1 if a database could not be settled."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--forever", action="store_true", help="go on, with a look each second")
+        parser.add_argument("--forever", action="store_true", help="keep running, and check every second")
 
     def handle(self, *, forever: bool, **_: Any) -> None:
         failures = [alias for alias in of_postgresql() if not self._settle(alias, quiet=False)]
