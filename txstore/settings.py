@@ -122,6 +122,7 @@ CELERY_BEAT_SCHEDULER = "txstore.worker.scheduler:Scheduler"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 2
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_RESULT_EXPIRES = None
+CELERY_WORKER_CONSUMER = "txstore.worker.consumer:Consumer"
 CELERY_WORKER_REDIRECT_STDOUTS = False
 
 # Only failures with a traceback are logged. A wrong or throttled request is not a problem of the server.

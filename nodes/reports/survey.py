@@ -34,12 +34,12 @@ from nodes.runtime.messages import (
     NodeTraceIs,
     NodeTransactionsAre,
 )
-from nodes.wire.protocol import AskCommits, WorkloadIs, WorkloadQuestion
+from nodes.wire.protocol import AskCommits, SearchTransactions, WorkloadIs, WorkloadQuestion
 from nodes.workload import Search, Workload
 
 WAIT_S = 0.75  # well below SILENCE_S, after which a client turns to another node
 REMARKABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer
-FATE_WAIT_MS = 1_000
+FATE_WAIT_MS, CATALOG_TICKS = 1_000, 40
 ANSWERS = (NodeStatusIs, NodeTransactionsAre, NodeTraceIs, NodeDoubtsAre, NodeCommitsAre, NodeMetricsAre, WorkloadIs)
 
 Answers = dict[int, Any]
@@ -128,6 +128,21 @@ class Survey:
         """Finds the facts of a joining node, whichever node it has contacted."""
         own = NodeStatusIs(0, self._around.own_status(True))
         self._ask(AskNodeStatus, own, lambda got: then(status.newcomer((each.status for each in got.values()), node)))
+
+    def search(self, asked: SearchTransactions, then: Callable[[Transactions | StoreError], None]) -> None:
+        """Reports a page of matches. An unknown table may be new, so this node first updates its catalog."""
+
+        def look(error: StoreError | None) -> None:
+            if error is None:
+                self.transactions(asked.filter, asked.limit, asked.after, then, asked.search)
+            else:
+                then(error)
+
+        driver, table = self._driver(), asked.search.table
+        if driver is not None and table and driver.catalog.table(table) is None:
+            driver.gateway.inquiries.refresh_catalog(driver.now + CATALOG_TICKS, look)
+        else:
+            look(None)
 
     def transactions(
         self,

@@ -164,10 +164,11 @@ class Clients:
             gateway.inquiries.ask_fate(message.id, message.fence, message.timeout_ms, then, message.since, message.user)
 
     def _on_survey(self, connection: Connection, message: AskTransactions | AskTrace) -> None:
-        if isinstance(message, AskTransactions):
+        if isinstance(message, SearchTransactions):
+            self._survey.search(message, self._sender(connection, message.number, TransactionsAre))
+        elif isinstance(message, AskTransactions):
             then = self._sender(connection, message.number, TransactionsAre)
-            search = message.search if isinstance(message, SearchTransactions) else None
-            self._survey.transactions(message.filter, message.limit, message.after, then, search)
+            self._survey.transactions(message.filter, message.limit, message.after, then)
         else:
             self._survey.trace(message.id, self._sender(connection, message.number, TraceIs))
 

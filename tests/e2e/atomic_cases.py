@@ -190,8 +190,14 @@ def unsupported_uses_are_refused() -> None:
     refused("Let distributed_atomic be the outer one", transactional(within(lambda: move("x"))))
     for sql in ("COMMIT", "/* at last */ COMMIT", "-- at last\nCOMMIT", "; COMMIT"):
         refused("commits all databases together", within(lambda sql=sql: connections["left"].cursor().execute(sql)))
-    two_commands = within(lambda: connections["left"].cursor().execute("SELECT 1; COMMIT"))
-    refused("has ended the transaction of the database left", two_commands)
+    for end in ("COMMIT", "COMMIT; BEGIN", "END AND CHAIN", "ROLLBACK; BEGIN", "ROLLBACK AND CHAIN"):
+        several = within(lambda end=end: connections["left"].cursor().execute(f"SELECT 1; {end}"))
+        refused("has ended the transaction of the database left", several)
+    with distributed_atomic(using=BOTH):
+        for cursor in (connections["left"].cursor(), connections["left"].chunked_cursor()):
+            with cursor:
+                cursor.execute("SELECT '; COMMIT'")
+                assert cursor.fetchall() == [("; COMMIT",)]
     connections["left"].set_autocommit(False)
     refused("autocommit is off", within(lambda: None))
     connections["left"].set_autocommit(True)

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from celery import Celery
+from redis import Redis
 
 from monitoring.checks.rules import CHECKS, WATCH
 from tests.e2e.admin import AdminDoor
@@ -185,6 +187,9 @@ def test_checks_resume_after_a_redis_outage(url, tmp_path):
 
         with worker_and_beat(known, tmp_path):
             eventually(lambda: results() >= 6, READY_S)
+            with Celery(broker=redis.url, set_as_current=False) as app, Redis.from_url(redis.url) as broker:
+                id = app.send_task("monitoring.thin", countdown=3_600).id  # the worker holds it unacknowledged
+                eventually(lambda: id in str(broker.hvals("unacked")), READY_S)
             redis.kill()
             time.sleep(8)
             redis.start()

@@ -102,11 +102,14 @@ def test_a_waiting_write_is_ended_at_once_and_not_tried_again(client: Cluster, r
 def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
     local_cluster: LocalCluster, client: Cluster, web: WebServer
 ) -> None:
-    client.execute("CREATE TABLE texts (id BIGINT PRIMARY KEY, body TEXT)")
-    client.execute_many([("INSERT INTO texts VALUES ($1, $2)", [id, "a" * 200_000]) for id in range(12)])
-    sql, rest = "SELECT count(*) FROM texts WHERE body LIKE $1", RestClient(web.address, web.token)
+    """Each comparison takes milliseconds, so the read would need minutes."""
+    client.execute("CREATE TABLE texts (id BIGINT PRIMARY KEY)")
+    for first in range(0, 10_000, 500):
+        client.execute(f"INSERT INTO texts VALUES {', '.join(f'({id})' for id in range(first, first + 500))}")
+    sql = "SELECT count(*) FROM texts WHERE " + " OR ".join(f"CAST(id + {n} AS TEXT) || $1 LIKE $2" for n in range(10))
+    rest = RestClient(web.address, web.token)
     with ThreadPoolExecutor() as threads, local_cluster.client(3) as other:
-        read = threads.submit(other.on_behalf_of(77).query, sql, ["%" + "a_" * 10_000 + "b%"], WAIT_S)
+        read = threads.submit(other.on_behalf_of(77).query, sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"], WAIT_S)
 
         def listed() -> list[dict[str, str]]:
             assert not read.done(), read.result()
@@ -120,6 +123,14 @@ def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
         assert rest.send("DELETE", f"/api/v1/transactions/{found['id']}")[2]["ended"]
         assert read.exception().info.sqlstate == "57014"
         assert not client.on_behalf_of(77).cancel(found["id"])
+
+
+def test_every_node_can_search_a_table_as_soon_as_it_exists(local_cluster: LocalCluster, client: Cluster) -> None:
+    for node in local_cluster.addresses:
+        with local_cluster.client(node) as other:
+            for name in (f"new_{node}_{number}" for number in range(5)):
+                client.execute(f"CREATE TABLE {name} (id INT PRIMARY KEY)")
+                assert other.transactions(search=Search(table=name, key="1")).transactions == []
 
 
 def test_transactions_are_found_by_statement_table_and_key(client: Cluster) -> None:

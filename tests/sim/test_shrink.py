@@ -78,6 +78,5 @@ def test_a_planted_bug_is_shrunk_and_the_printed_command_shows_it_again(tmp_path
     assert after < before
     (command,) = re.findall(r"replay: python (.*--without .*)", told)
     assert f": {invariant}: " in run(*command.split()).splitlines()[-1]
-    # Which messages the smaller run has depends on how many runs the budget allows on this machine.
-    assert re.search("├[─┼]+>│|│<[─┼]+┤", told), "the chart shows no delivered message"
-    assert "├────────>│" in run("-m", "tests.sim", "--seed", str(seed), "--shrink", "0")
+    for chart in (told, run("-m", "tests.sim", "--seed", str(seed), "--shrink", "0")):
+        assert re.search("├[─┼]+>│|│<[─┼]+┤", chart), "the chart shows no delivered message"

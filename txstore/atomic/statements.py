@@ -56,12 +56,22 @@ class Statements:
             raise
         finally:
             self.since = None
-        if context["connection"].connection.info.transaction_status == TransactionStatus.IDLE:
+        if _has_ended(context["cursor"].cursor, sql):
             words = f"a command within {sql.strip()!r} has ended the transaction of the database"
             raise transaction.TransactionManagementError(
                 f"{words} {context['connection'].alias}; the other databases are rolled back"
             )
         return found
+
+
+def _has_ended(cursor: Any, sql: str) -> bool:
+    """Returns whether one of several commands has ended the transaction, even if a later one began another."""
+    if cursor.connection.info.transaction_status == TransactionStatus.IDLE:
+        return True
+    if ";" not in sql or not (tags := {each.statusmessage for each in cursor.results()}):
+        return False
+    cursor.set_result(0)
+    return bool(tags & {"COMMIT", "BEGIN", "START TRANSACTION"}) or ("ROLLBACK" in tags and "CHAIN" in sql.upper())
 
 
 under_way: set[Statements] = set()  # one entry for each open transaction of this process

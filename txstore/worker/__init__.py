@@ -1,1 +1,1 @@
-"""Celery's worker and beat use this broker and this scheduler."""
+"""Celery's worker and beat use this broker, consumer and scheduler."""
