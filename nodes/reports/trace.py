@@ -13,6 +13,7 @@ the hot path costs one tuple and one append (measured: 0.3 us; see docs/operatio
 from __future__ import annotations
 
 import heapq
+import re
 from collections import deque
 from collections.abc import Callable, Iterable
 from operator import itemgetter
@@ -57,7 +58,7 @@ class Record:
 
     __slots__ = (
         "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "elsewhere", "left_out", "retried_as",
-        "locks", "shards", "state", "statements", "steps", "txn",
+        "locks", "searched", "shards", "state", "statements", "steps", "txn",
     )  # fmt: skip
 
     def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int) -> None:
@@ -70,6 +71,7 @@ class Record:
         self.code = self.cause = ""
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
+        self.searched = ""  # the first search fills it, because lowering a text that is not ASCII is slow
         self.steps: list[Event] = []
         self.elsewhere: list[Step] = []
         self.locks: list[int] = []  # hashes of (table, key), so that a search finds keys although no value is kept
@@ -82,12 +84,16 @@ class Record:
                         return
                     self.locks.append(hash((lock.table, lock.key)))
 
-    def mentions(self, words: str) -> bool:
+    def mentions(self, words: re.Pattern[str]) -> bool:
         """Returns whether the beginning of its statements contains `words`, which are in lower case."""
-        return not words or words in "\n".join([sql for sql, _ in self.statements])[:CHARACTERS_SEARCHED].lower()
+        if words.pattern and not self.searched:
+            text = "\n".join([sql for sql, _ in self.statements])[:CHARACTERS_SEARCHED]
+            self.searched = text.lower()[:CHARACTERS_SEARCHED]  # lowering can double the length
+        return words.search(self.searched) is not None
 
     def add_statements(self, statements: Iterable[Statement]) -> None:
         """Records statement texts. An interactive transaction calls it for each request."""
+        self.searched = ""
         for statement in statements:
             if len(self.statements) >= STATEMENTS_KEPT:
                 self.left_out += 1

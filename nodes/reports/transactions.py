@@ -7,6 +7,7 @@ nodes are sorted by each node's own clock.
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -64,7 +65,8 @@ def matcher(driver: Driver, which: str, search: Search) -> Callable[[Record], bo
     if table is None and (search.table or search.key):
         missing = f"there is no table {search.table!r}" if search.table else "a search by key needs a table"
         raise BadRequest(missing, sqlstate="42P01")
-    words, lock = search.statement.lower(), None if table is None else hash((table.id, _key(table, search.key)))
+    words = re.compile(re.escape(search.statement.lower()))  # this takes linear time, whereas `in` can take quadratic
+    lock = None if table is None else hash((table.id, _key(table, search.key)))
     return lambda record: (lock is None or lock in record.locks) and record.mentions(words)
 
 

@@ -29,6 +29,7 @@ from nodes.wire.protocol import AskRunning, AskStatistics, Cancel, WorkloadQuest
 from nodes.workload import COMMITTING, EXECUTING, IDLE, PLANNING, READING, Locks, Running, TableSize, Workload
 
 LISTED, LISTED_OF_A_SHARD, LOCKS_SHOWN, STATEMENTS_SHOWN, CHARACTERS_SHOWN = 100, 50, 4, 3, 500
+KEY_BYTES_SHOWN = 1_000  # a key can have a megabyte, and decoding many of those would block the event loop
 MEASURE_MS, MEASURE_AGAIN_TICKS, MEASURE_PAUSE = 600_000, 200, 20  # the pause is a multiple of the time it took
 
 
@@ -134,4 +135,6 @@ def _locks(group: Group, participant: Participant) -> list[Locks]:
 
 def _place(participant: Participant, node: Node) -> str:
     table = participant.state.engine.table(node[0])
+    if len(node[1]) > KEY_BYTES_SHOWN:
+        return f"a long key of {place(table, [])}"
     return place(table, [] if table is None else key_values(table, node[1]))

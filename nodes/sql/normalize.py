@@ -9,7 +9,7 @@ TOKEN = re.compile(
     r"""(?P<literal>[eE]'(?:[^'\\]|\\.|'')*+'?|'[^']*+'?(?:'[^']*+'?)*+|(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)
         |\$?\.?\d[\w.]*+(?:(?<=[eE])[+-]\d++)?)
     |(?P<name>"[^"]*+"?|[\w$]++)
-    |(?:[\s\0]|--[^\n\r]*+|/\*.*?(?:\*/|\Z))++""",
+    |(?:[\s\0]|--[^\n\r]*+|/\*(?:(?!/\*).)*?\*/|(?:/\*|\{\#).*+)++""",
     re.S | re.X,
 )
 LIST = re.compile(r"\?(?: ?, ?-?\?)++")
@@ -17,7 +17,8 @@ ROWS = re.compile(r"(\([^()]*+\))(?: ?, ?\1)++")
 
 
 def normalized(sql: str) -> str:
-    """Replaces literals and parameters with `?`, shortens lists of them, and removes comments."""
+    """Replaces literals and parameters with `?`, shortens lists of them, and removes comments. The text ends at
+    a nested comment or at the parser's `{#`, because a quote in there would make later values look like names."""
     text = TOKEN.sub(lambda token: "?" if token["literal"] else token["name"] or " ", sql)
     text = ROWS.sub(r"\1, …", LIST.sub("?, …", text)).replace("\0", "").strip()
     return text if len(text) <= MOST_CHARACTERS else f"{text[: MOST_CHARACTERS - 1]}…"

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 from nodes.reports.statistics import PERIOD_TICKS, TEXTS_OF_ONE_USER, Statistics
+from nodes.reports.trace import CHARACTERS_SEARCHED, Record
+from nodes.requests import Statement
 from nodes.sql import keys
 from nodes.sql.bound import Bound, Merge
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, TableDef
@@ -45,3 +49,15 @@ def test_periods_follow_the_cursor_unless_it_comes_from_another_cluster() -> Non
     assert statistics.periods(first.number, 0) == [second]
     assert statistics.periods(second.number, 0) == []
     assert statistics.periods(second.number + 1, 0) == [first, second]
+
+
+def test_a_record_prepares_its_text_once_for_all_searches_until_it_changes() -> None:
+    record, words = Record(b"", 1, [], 0), re.compile("delete")
+    record.add_statements([Statement("SELECT 1")])
+    assert not record.mentions(words)
+    record.add_statements([Statement("DELETE " + "İ" * 2_000)] * 3)
+    assert record.mentions(words)
+    prepared = record.searched
+    assert record.mentions(words)
+    assert record.searched is prepared
+    assert len(prepared) == CHARACTERS_SEARCHED

@@ -14,6 +14,8 @@ from nodes.sql.normalize import MOST_CHARACTERS, normalized
         ("SELECT\n  $1 -- secret\n + /* secret */ 1.5e-3", "SELECT ? + ?"),
         ("SELECT 'it''s -- secret' || \"col 1\"", 'SELECT ? || "col 1"'),
         (r"SELECT E'a\'secret' || $x$secret$$ ' $x$ || $$secret$$", "SELECT ? || ? || ?"),
+        ("SELECT a /* /* */ it's */ || 'secret'", "SELECT a"),
+        ("SELECT a {# it's #} || 'secret'", "SELECT a"),
         ("SELECT 1 WHERE id IN (1, -2,3)", "SELECT ? WHERE id IN (?, …)"),
         ("INSERT INTO t VALUES (1, 'a'), (2, 'b'), ($1, $2)", "INSERT INTO t VALUES (?, …), …"),
     ],
