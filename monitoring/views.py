@@ -64,9 +64,9 @@ def cluster_live(request: HttpRequest) -> HttpResponse:
 
 @page
 def transactions(request: HttpRequest) -> HttpResponse:
-    wanted = request.GET.get("id", "").strip()
+    wanted = request.GET.get("id", "").replace("/", "").strip()
     if wanted:
-        return redirect("monitoring:transaction", id=wanted.replace("/", ""))
+        return redirect("monitoring:transaction", id=wanted)
     listed = dashboard.transactions(request.GET, may_read(request))
     return whole(request, "monitoring/transactions", "Transactions", {"listed": listed})
 

@@ -150,3 +150,14 @@ def test_an_operator_who_may_not_write_runs_nothing_in_a_transaction(ask: Any, c
     for verb in ("statements", "commit", "savepoints"):
         check_problem(send("post", f"transactions/{TXN}/{verb}", {}), 403, "forbidden")
     assert cluster.asked == []
+
+
+def test_a_reader_may_not_fence_by_ending_a_transaction(ask: Any, cluster: FakeCluster) -> None:
+    check_problem(ask(["readers"])("delete", f"transactions/{TXN}"), 403, "forbidden")
+    assert cluster.asked == []
+
+
+def test_a_reader_cannot_make_the_server_match_long_texts(ask: Any, cluster: FakeCluster) -> None:
+    send, long = ask(["readers"]), "a" * 1_001
+    check_problem(send("post", "tokens", {"user": long}), 400, "bad_request")
+    check_problem(send("post", "transactions", {"statements": [{"sql": "x"}], "as_of": long}), 400, "bad_request")

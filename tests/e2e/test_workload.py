@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import http.client
 import re
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -148,3 +150,23 @@ def test_transactions_are_found_by_statement_table_and_key(client: Cluster) -> N
     for table, key in [("", "1"), ("nothing", ""), ("lines", "a, x"), ("lines", "a, 1, 2"), ("lines", "\0")]:
         with pytest.raises(BadRequest):
             found(table=table, key=key)
+
+
+def test_a_long_key_is_listed_without_being_decoded(client: Cluster) -> None:
+    client.execute("CREATE TABLE blobs (id BYTEA PRIMARY KEY)")
+    with client.transaction() as holder:
+        holder.execute("DELETE FROM blobs WHERE id = $1", [bytes(10_000)])
+        assert "a long key of table blobs" in repr(client.running().locks)
+
+
+@pytest.mark.parametrize("parameter", ["charset=hex", 'charset=utf-8; CHARSET = "idna"', "a*=x'y'%41"])
+def test_a_caller_cannot_choose_the_codec(web: WebServer, parameter: str) -> None:
+    headers = {"Authorization": f"Bearer {web.token}", "Content-Type": f"application/json; {parameter}"}
+    for method, path, status in [
+        ("GET", "/metrics", 200),
+        ("GET", "/api/v1/transactions?statement=%41", 200),
+        ("POST", "/api/v1/transactions", 415),
+    ]:
+        with closing(http.client.HTTPConnection(web.address)) as connection:
+            connection.request(method, path, "{}", headers)
+            assert connection.getresponse().status == status

@@ -93,3 +93,7 @@ def test_only_readers_see_texts_and_keys(client: Client, monkeypatch: pytest.Mon
 def test_a_wrong_period_is_explained(admin_client: Client, query: str) -> None:
     answer = admin_client.get(f"/admin/statements/?{query}")
     assert (answer.status_code, 'class="tx-alarm"' in answer.text) == (200, True)
+
+
+def test_an_id_of_slashes_shows_the_list(admin_client: Client) -> None:
+    assert admin_client.get("/admin/transactions/?id=//").status_code == 200

@@ -32,8 +32,9 @@ def matching(pattern: str, must_be: str = "") -> Meta:
     return Meta(pattern=rf"^{pattern}\Z", extra={"must_be": must_be})  # `$` would accept a trailing newline
 
 
+SHORT = Meta(max_length=1_000)  # an unbounded pattern needs it, because matching megabytes holds the GIL for long
 Count = Annotated[int, Meta(ge=0)]
-Text = Annotated[str, Meta(pattern=r"^[^\u0000\ud800-\udfff]*\Z")]
+Text = Annotated[str, Meta(pattern=r"^[^\u0000\ud800-\udfff]*\Z"), SHORT]
 Name = Annotated[Text, Meta(min_length=1)]
 Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 Timestamp = Annotated[str, matching("[1-9][0-9]{0,18}", "a timestamp from a reply, as a text")]
@@ -68,7 +69,7 @@ class PageQuery(Input):
     """Asks for one page. Lists are sorted by a key that never changes, so pages neither repeat nor skip entries."""
 
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
-    after: Annotated[Name, Meta(max_length=1_000), about("The name or id that ended the previous page.")] = ""
+    after: Annotated[Name, about("The name or id that ended the previous page.")] = ""
 
     def next_path(self, path: str, after: object) -> str:
         """Returns the address of the page that starts behind `after`."""

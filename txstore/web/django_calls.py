@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable
 from functools import lru_cache
@@ -22,6 +23,8 @@ ARRIVED = "txstore.arrived"  # in the WSGI environment: the monotonic time at wh
 AUTHENTICATED = Answer(0, [], b"")
 """This answer means that the token is valid, and the server may read the body."""
 
+# Django decodes the query with any Python codec that Content-Type names. Some codecs raise errors, and some are slow.
+_NAMES_A_CODEC = re.compile(r'\*\s*=|charset\s*=(?!\s*"?utf-?8"?\s*(?:;|$))', re.I)
 _SAME_FOR_ALL = {
     "SCRIPT_NAME": "",
     "wsgi.version": (1, 0),
@@ -80,6 +83,8 @@ def _fill(environ: dict[str, Any], job: Job) -> None:
         name = _variable_of(raw_name)
         value = raw_value.decode("latin1")
         environ[name] = f"{environ[name]},{value}" if name in environ else value
+    if _NAMES_A_CODEC.search(environ.get("CONTENT_TYPE", "")):
+        environ["CONTENT_TYPE"] = "application/x-not-utf-8"
 
 
 @lru_cache(1_000)

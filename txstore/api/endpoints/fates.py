@@ -8,14 +8,15 @@ from msgspec import Meta, Struct
 from rest_framework.request import Request
 
 from nodes import ids, requests
-from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, NotFound
+from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, Forbidden, NotFound
 from nodes.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
+from nodes.workload import is_transaction
 from txstore import store
 from txstore.api import fields
 from txstore.api.base import StoreView, endpoint
 from txstore.api.fields import Timestamp, about, matching, timestamp
-from txstore.api.permissions import ENDING, ends_as_operator
-from txstore.models import READ
+from txstore.api.permissions import ENDING, ends_as_operator, refusal
+from txstore.models import READ, WRITE
 from txstore.operations import audit
 
 KEY_PATTERN = "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}"
@@ -58,6 +59,8 @@ class FateView(StoreView):
 
     @endpoint("end", "End a transaction or a read in progress", errors=(504,))
     def delete(self, request: Request, id: RunningId) -> Ended:
+        if is_transaction(id) and not any(map(request.user.has_perm, ENDING)):  # its fence writes to a replicated log
+            raise Forbidden(refusal(request, WRITE))
         if ends_as_operator(request.user, id):
             return Ended(id, audit.cancel(id, request.user.get_username(), "REST"))
         return Ended(id, store.on_behalf_of(request.user).cancel(id))

@@ -90,7 +90,9 @@ class OneShot(Statements):
     read_only: Annotated[bool | None, about("true allows only SELECT. A request of SELECTs is read-only anyway.")] = (
         None
     )
-    as_of: Annotated[str, matching("[!-~]([ -~]*[!-~])?", PAST), about(f"The moment to read: {PAST}.")] = ""
+    as_of: Annotated[
+        str, matching("[!-~]([ -~]*[!-~])?", PAST), fields.SHORT, about(f"The moment to read: {PAST}.")
+    ] = ""
     max_staleness_ms: Annotated[int, Meta(ge=1, le=requests.MOST_STALENESS_MS)] = 0
     session_token: Annotated[Timestamp, about("The request sees all that the reply with this token saw and did.")] = ""
 
