@@ -39,6 +39,12 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking call suspended")
 
 
+def refuse_gevent() -> None:
+    """Raises RuntimeError if gevent has patched this process. Its sockets ignore the options that limit our waits."""
+    if socket.socket.__module__.startswith("gevent"):
+        raise RuntimeError("txstore's client does not work under gevent; nothing was sent. Use threads or asyncio")
+
+
 class Threads(Surroundings):
     async def sleep(self, seconds: float) -> None:
         interruptible(lambda: time.sleep(seconds), _let_it_end)
@@ -50,6 +56,7 @@ class Threads(Surroundings):
         return BlockingTurn()
 
     def _dial(self, address: Address, seconds: float) -> BlockingSocket:
+        refuse_gevent()
         deadline = time.monotonic() + seconds
         failure = OSError(f"{address[0]} has no address")
         for family, kind, protocol, _, where in _look_up(address, seconds):

@@ -31,6 +31,7 @@ NEWEST_KEPT, ABORTED_KEPT, SLOW_KEPT = 1_000, 500, 100
 SLOW_KEPT_US = 3_600_000_000  # the slowest attempts of an hour are kept through the next hour
 STATEMENTS_KEPT, STATEMENT_CHARACTERS, PARAMS_KEPT, STEPS_KEPT = 20, 2_000, 40, 200
 DISTINCT_KEPT = 200
+DECIDES = "INSERT INTO txstore_decisions"  # the in-doubt page links to these while a database is down
 REMARKABLE_KEPT = 16
 REMARKABLE_AFTER_US = 1_000_000  # this long after its end, the shards have finished an attempt too
 
@@ -131,6 +132,7 @@ class Trace:
         self._canaries: deque[Record] = deque()  # they would push the users' transactions out of the newest
         self._aborted: deque[Record] = deque(maxlen=ABORTED_KEPT)
         self._distinct: dict[tuple[str, ...], Record] = {}
+        self._deciding: deque[Record] = deque(maxlen=NEWEST_KEPT)
         self._slow = Slowest()
         self._remarkable: deque[Record] = deque(maxlen=REMARKABLE_KEPT)
 
@@ -177,6 +179,8 @@ class Trace:
         del self._records[record.txn]
         if record.commit_ts:
             texts = tuple([statement[0] for statement in record.statements])
+            if texts and texts[-1].startswith(DECIDES):
+                self._deciding.append(record)
             self._distinct.pop(texts, None)
             self._distinct[texts] = record
             if len(self._distinct) > DISTINCT_KEPT:
@@ -219,7 +223,7 @@ class Trace:
         elif which == ABORTED:
             found = self._aborted
         elif matches is not None:
-            found = dict.fromkeys([*self._records.values(), *self._aborted, *self._slow.records()])
+            found = dict.fromkeys([*self._records.values(), *self._deciding, *self._aborted, *self._slow.records()])
         ranked = ((record.rank(which), record) for record in found if matches is None or matches(record))
         first = heapq.nlargest(most, (one for one in ranked if one[0] < after), key=itemgetter(0))
         return [record.summary() for _, record in first]  # converting is costly, so it comes last
@@ -241,7 +245,7 @@ class Trace:
         """Returns the attempt if it ran at this gateway, and all its steps that this node knows."""
         record = self._records.get(txn)
         if record is None:
-            kept = [*self._aborted, *self._slow.records(), *self._distinct.values()]
+            kept = [*self._aborted, *self._slow.records(), *self._distinct.values(), *self._deciding]
             record = next((one for one in kept if one.txn == txn), None)
         events = [event for event in self._events if event[2] == txn]
         own = [self._to_step(event, "") for event in (record.steps if record else [])]

@@ -67,7 +67,7 @@ class Site:
         return [name for alias in DATABASES for (name,) in self.ask(alias, "SELECT gid FROM pg_prepared_xacts")]
 
     def decisions(self) -> list[str]:
-        """Returns the ids of the decisions that the store still keeps. Vetoes must stay for an hour."""
+        """Returns the ids of the decisions that the store still keeps. Vetoes must stay."""
         with self.cluster.client() as client:
             return [id for (id,) in client.query("SELECT id FROM txstore_decisions WHERE database <> 'veto'")]
 

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 
@@ -196,7 +197,7 @@ def a_process_forked_during_recovery_does_not_hang() -> None:
     assert os.waitpid(child, 0)[1] == 0
 
 
-def a_veto_fails_one_decision_of_a_group_and_expires_after_it() -> None:
+def a_veto_fails_one_decision_of_a_group_whatever_the_clock_says() -> None:
     from datetime import timedelta
 
     from nodes.errors import Conflict
@@ -211,24 +212,28 @@ def a_veto_fails_one_decision_of_a_group_and_expires_after_it() -> None:
         answers = [pool.submit(group_commit.decide, parts) for parts in groups]
         while group_commit._queue.qsize() < 3:
             time.sleep(0.01)
+        with patch("threading.Thread.start", side_effect=RuntimeError), pytest.raises(RuntimeError):
+            recovery.watch()
         recovery.watch()  # starts the thread that writes them
     assert [type(each.exception()) for each in answers] == [type(None), Conflict, type(None)]
     rows = [each.row for parts in groups for each in parts]
     decisions.veto(store, rows[0], "other")
     assert [decisions.is_commit(store, row) for row in rows] == [True, True, False, False, True, True]
     assert decisions.transaction_of(store, rows[0]) == answers[0].result().transaction
-    recovery.delete_decisions("left")
-    assert rows[3] in decisions.older_than(store, timedelta(), decisions.VETO)
-    kept, decisions.VETO_KEPT = decisions.VETO_KEPT, timedelta()
-    recovery.delete_decisions("left")
-    assert not decisions.older_than(store, timedelta(), decisions.VETO)
+    for days in (-30, 30):
+        late = part._replace(row=decisions.new_row())
+        with patch.object(decisions, "now", return_value=part.prepared + timedelta(days=days)):
+            decisions.veto(store, late.row, "other")
+            recovery.delete_decisions("left")
+        with pytest.raises(Conflict):
+            group_commit.decide([late])
     with pytest.raises(Conflict):
-        group_commit.decide([each._replace(prepared=each.prepared - kept) for each in groups[1]])
+        group_commit.decide([part._replace(row=decisions.new_row(), prepared=part.prepared - timedelta(hours=1))])
     decisions.delete(store, rows)
 
 
 CASES = [
-    a_veto_fails_one_decision_of_a_group_and_expires_after_it,
+    a_veto_fails_one_decision_of_a_group_whatever_the_clock_says,
     a_transaction_in_on_commit_is_atomic_too,
     a_deadlock_with_a_deferred_constraint_ends,
     a_program_that_is_late_runs_its_function_again,

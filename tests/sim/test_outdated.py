@@ -6,6 +6,7 @@ A one-shot request is retried under a new id. An interactive transaction fails w
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from nodes import ids
 from nodes.constants import Constants
 from nodes.core.oracle import at_ms
 from nodes.core.txn.shard_state import ShardState
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, StoreError, Unavailable
+from nodes.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, StoreError, Unavailable
 from nodes.replicas.driver import Driver
 from nodes.requests import Reply, Request, Statement
 from nodes.wire.protocol import COMMIT, RUN
@@ -105,6 +106,27 @@ def test_an_id_gets_a_fresh_timestamp_after_a_long_idle_time(simulation: Simulat
     assert isinstance(asked.told, Reply), asked.told
     assert asked.told.attempts == 1
     assert ids.time_of(ids.from_text(asked.told.id)) - before >= at_ms(SHORT.txn_age_max_ms // 2)
+
+
+def test_a_gateway_that_sleeps_until_its_commit_is_forgotten_does_not_commit_again() -> None:
+    simulation = Simulation(7, "calm", constants=SHORT)
+    with closing(simulation.cluster) as cluster:
+        simulation.set_up()
+        cluster.run(5 * SECOND)
+        leader_of = cluster.drivers()[0].gateway.surroundings.leader_of
+        leader = leader_of(f"s{shard_of(0, simulation.shards)}")
+        driver = next(each for each in cluster.drivers() if each.node not in (leader, leader_of("c1")))
+        asked = simulation.submit([("add", [0, 1])], driver.node, timeout_ms=8_000)
+        while not driver.gateway.attempts.running:
+            cluster.run(MS // 10)
+        cluster.weather.cut.add((leader, driver.node))  # loses the shard's answer
+        cluster.run(SECOND // 5)
+        cluster.pause(driver.node, 30 * SECOND)
+        cluster.run(29 * SECOND)
+        cluster.weather.clear()
+        cluster.run(10 * SECOND)
+    assert isinstance(asked.told, OutcomeUnknown), asked.told
+    assert "forgotten" in str(asked.told)
 
 
 def ask(simulation: Simulation, sql: str, as_of: str = "") -> Reply | StoreError:

@@ -4,8 +4,8 @@ One transaction of the store inserts all rows of a decision. From then on, every
 while its database holds the part, so a database may be down for days.
 
 Recovery forbids a decision that has not arrived. It fences the key of the store's transaction, or, if that has no key,
-it inserts a veto under the primary key of the part's row. Both last for an hour only, so a decision expires: the table
-refuses one that arrives more than EXPIRES after the first PREPARE. *Assumes*: clocks differ by less than EXPIRES.
+it inserts a veto under the primary key of the part's row. A veto stays forever. A fence lasts for an hour, so the table
+refuses a decision that arrives over EXPIRES after the first PREPARE. *Assumes*: clocks differ by less than EXPIRES.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from nodes.requests import COMMITTED
 from nodes.workload import Search
 from txstore.atomic.databases import name_of
 
-EXPIRES, VETO_KEPT = timedelta(minutes=10), timedelta(hours=1)
+EXPIRES = timedelta(minutes=10)
 TABLE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
     id TEXT, part INT, database TEXT NOT NULL, alias TEXT NOT NULL, prepared TIMESTAMPTZ NOT NULL,
     decided TIMESTAMPTZ NOT NULL DEFAULT now(), expires TIMESTAMPTZ NOT NULL,
@@ -35,6 +35,7 @@ TABLE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
 ) SHARD BY (id)"""
 COLUMNS = "id", "part", "database", "alias", "prepared", "expires"
 VETO = "veto"  # stands in the column `database`
+NEVER = datetime(9999, 1, 1, tzinfo=UTC)
 PAGE, DELETED_AT_ONCE = 500, 64
 DELETE = "DELETE FROM txstore_decisions WHERE id = $1 AND part IN ({})"
 
@@ -129,7 +130,7 @@ def _parameters(first: int, count: int) -> str:
 def veto(cluster: Cluster, row: Row, alias: str) -> None:
     """Takes the row's place unless it is taken, so that no decision can arrive afterwards."""
     try:
-        cluster.execute_many([insert([Part("", "", row, alias, VETO, now())])])
+        cluster.execute_many([(_insert_text(1), [*row, VETO, name_of(alias), now(), NEVER])])
     except ConstraintViolation as error:
         if error.info.sqlstate != "23505":
             raise
@@ -149,7 +150,7 @@ def transaction_of(cluster: Cluster, row: Row) -> str:
 
 
 def older_than(cluster: Cluster, age: timedelta, database: str) -> set[Row]:
-    """Returns up to a page of the rows of a database, or of the vetoes."""
+    """Returns up to a page of the rows of a database."""
     sql = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND decided < $2 LIMIT $3"
     return {(id, number) for id, number in cluster.query(sql, [database, now() - age, PAGE])}
 

@@ -19,6 +19,7 @@ import random
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
@@ -26,6 +27,7 @@ from django.conf import settings
 from django.db import Error, connections
 
 from nodes.client import Cluster
+from nodes.client.threads import refuse_gevent
 from nodes.errors import StoreError
 from nodes.requests import ABORTED, COMMITTED, EXPIRED
 from txstore.atomic import closing, commands, deadlocks, decisions, group_commit
@@ -46,7 +48,7 @@ PREPARED = """SELECT gid, prepared, extract(epoch FROM clock_timestamp() - prepa
         owner = current_user OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS is_ours
     FROM pg_prepared_xacts WHERE database = current_database() AND NOT pg_is_in_recovery()"""
 
-_watching = 0  # the id of the process that started the threads
+_threads: dict[str, threading.Thread] = {}  # by name
 _watched: list[str] = []  # the aliases that have a recovery thread
 _lock = threading.Lock()
 
@@ -93,7 +95,7 @@ def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
 
 
 def delete_decisions(alias: str) -> None:
-    """Deletes old vetoes, and the decisions that dead processes left behind for this database's committed parts."""
+    """Deletes the decisions that dead processes left behind for this database's committed parts."""
     store = cluster()
     with connections[alias].cursor() as cursor:
         cursor.execute(HERE)
@@ -102,22 +104,26 @@ def delete_decisions(alias: str) -> None:
             decided = decisions.older_than(store, timedelta(seconds=GRACE_S), database)
             cursor.execute(PREPARED)
             held = {decisions.parse(name)[1] for name, *_ in cursor.fetchall() if decisions.is_part(name, prefix)}
-            decisions.delete(store, (decided - held) | decisions.older_than(store, decisions.VETO_KEPT, decisions.VETO))
+            decisions.delete(store, decided - held)
 
 
 def watch(**_: Any) -> None:
     """Starts any missing background threads, also for newly added databases. A forked process must call it again."""
-    global _watching
     with _lock:
-        if _watching != os.getpid():
-            _watching = os.getpid()
-            _watched.clear()
-            threading.Thread(target=group_commit.write_forever, name="writes decisions", daemon=True).start()
-            threading.Thread(target=closing.close_forever, name="deletes decisions", daemon=True).start()
-            threading.Thread(target=deadlocks.watch, args=[_watched], name="ends deadlocks", daemon=True).start()
-        for alias in set(of_postgresql()) - set(_watched):
-            _watched.append(alias)
-            threading.Thread(target=_watch, args=[alias], name=f"settles {alias}", daemon=True).start()
+        _start("writes decisions", group_commit.write_forever)
+        _start("deletes decisions", closing.close_forever)
+        _start("ends deadlocks", deadlocks.watch, _watched)
+        _watched[:] = of_postgresql()
+        for alias in _watched:
+            _start(f"settles {alias}", _watch, alias)
+
+
+def _start(name: str, work: Callable[..., None], *args: Any) -> None:
+    """Starts the thread unless it is running. After a fork or a failed start, it is not."""
+    if name not in _threads or not _threads[name].is_alive():
+        refuse_gevent()
+        _threads[name] = threading.Thread(target=work, args=args, name=name, daemon=True)
+        _threads[name].start()
 
 
 def _forget_lock() -> None:
@@ -152,7 +158,7 @@ def _watch(alias: str) -> None:
         for each in set(words) - told:
             logger.warning(each)
         told = set(words)
-    _watched.remove(alias)
+    watch()  # takes the alias off the list
 
 
 def _turns(alias: str) -> Turns:

@@ -136,6 +136,8 @@ def mail(environment: Mapping[str, str]) -> dict[str, Any]:
 def _http_url(name: str, url: str) -> str:
     if url:
         _refuse_scheme(name, url, ("http", "https"), "https://HOST/PATH")
+        if not (url.isascii() and url.isprintable()) or " " in url:
+            raise ImproperlyConfigured(f"{name} has a space or another character that must be percent-encoded.")
         if "@" in urlsplit(url).netloc:
             raise ImproperlyConfigured(f"{name} cannot have a user: put the secret into its path.")
     return url
@@ -145,7 +147,7 @@ def _refuse_scheme(name: str, url: str, schemes: tuple[str, ...], form: str) -> 
     try:
         parts = urlsplit(url)
         has_host, _ = bool(parts.hostname or parts.path.strip("/")), parts.port
-    except ValueError as error:
-        raise ImproperlyConfigured(f"{name} cannot be read: {error}.") from error
+    except ValueError:  # its message may quote a password
+        raise ImproperlyConfigured(f"{name} cannot be read: check its port, and percent-encode its password.") from None
     if parts.scheme not in schemes or not has_host:
         raise ImproperlyConfigured(f"{name} must have the form {form}.")

@@ -48,7 +48,7 @@ from nodes.sql.schema import Fragment, ShardRows
 
 EXECUTING, DECIDING, OVER = range(3)
 CATALOG = "s0"
-GONE = "its client had gone"
+GONE, FORGOTTEN = "its client had gone", "its home has forgotten what became of it"
 SEND_AGAIN_TICKS = 20
 SHARD_MARGIN = 0.85  # a shard gets this share of the time left, so that its refusal reaches the gateway in time
 
@@ -217,6 +217,9 @@ class Attempt:
         if self.state != EXECUTING or part is None or part.rows is not None:
             return
         self._sender.note(steps.REFUSED, self.txn, message.shard, (message.cause, message.winner))
+        if message.expired:
+            self._end(Unknown(FORGOTTEN))
+            return
         if message.cause != NOT_LEADER:
             self._abort(message)
             return
@@ -287,7 +290,7 @@ class Attempt:
         if self.state != DECIDING:
             return
         if message.expired:
-            self._end(Unknown("its home has forgotten what became of it"))
+            self._end(Unknown(FORGOTTEN))
             return
         self._sender.note(steps.DECIDED, self.txn, self.home, (message.commit, message.commit_ts, message.reason))
         self._send_outcome(message.commit, message.commit_ts)

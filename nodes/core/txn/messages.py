@@ -98,6 +98,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
     `leader` is a hint (0: unknown). For STALE, `version` is the shard's version of `table`. After a conflict, `winner`
     is the other transaction, (`table`, `key`) is the lock (nodes/sql/keys.py), and `waited_ms` is the time spent
     waiting for locks. For TOO_LATE, a new id must be dated at or after the oracle timestamp `seen_ts`.
+    With `expired`, the home may have deleted the outcome, so an earlier copy of the Execute may have committed.
     """
 
     txn: bytes
@@ -111,6 +112,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
     waited_ms: int = 0
     seen_ts: int = 0
     key: bytes = b""
+    expired: bool = False
 
     @property
     def reason(self) -> str:

@@ -96,7 +96,9 @@ class Participant:
         """Starts a transaction that this shard has not seen before."""
         if self.state.is_late(message.txn):
             seen_ts = max(self.seen, self.state.marks.late + 1)  # the oracle has reached at least this value
-            self.send(message.gateway, Refused(message.txn, self.host.group, TOO_LATE, seen_ts=seen_ts))
+            expired = message.finish == COMMIT and self.state.is_expired(message.txn)
+            refusal = Refused(message.txn, self.host.group, TOO_LATE, seen_ts=seen_ts, expired=expired)
+            self.send(message.gateway, refusal)
             return
         self.host.note(steps.ARRIVED, message.txn, message.gateway)
         is_busy = len(self.active) >= MAX_ACTIVE or self.host.refusal is not None

@@ -85,6 +85,9 @@ PLAYED = {
     "other-shards-keep-a-step-that-failed": (
         "tests/core/txn/test_session.py::test_the_next_step_names_the_step_that_each_shard_must_keep"
     ),
+    "forgotten-commit-counts-as-aborted": (
+        "tests/sim/test_outdated.py::test_a_gateway_that_sleeps_until_its_commit_is_forgotten_does_not_commit_again"
+    ),
     "outdated-id-decided": (
         "tests/sim/test_outdated.py::test_an_outdated_interactive_transaction_fails_and_keeps_its_age"
     ),
