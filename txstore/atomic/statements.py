@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from django.db import OperationalError, connections, transaction
+from psycopg import Cursor
 from psycopg.errors import DeadlockDetected
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
@@ -68,8 +69,9 @@ def _has_ended(cursor: Any, sql: str) -> bool:
     """Returns whether one of several commands has ended the transaction, even if a later one began another."""
     if cursor.connection.info.transaction_status == TransactionStatus.IDLE:
         return True
-    if ";" not in sql or not (tags := {each.statusmessage for each in cursor.results()}):
+    if ";" not in sql or not isinstance(cursor, Cursor) or not cursor.nextset():
         return False
+    tags = {each.statusmessage for each in cursor.results()}
     cursor.set_result(0)
     return bool(tags & {"COMMIT", "BEGIN", "START TRANSACTION"}) or ("ROLLBACK" in tags and "CHAIN" in sql.upper())
 
