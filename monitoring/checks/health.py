@@ -69,7 +69,7 @@ def _judged(sight: Sight, now: datetime, rows: Mapping[str, PeriodicTask], last:
 
 
 def _last_results() -> dict[str, CheckResult]:
-    return {name: last for name in TITLES if name != WATCH and (last := record.last_result(name))}
+    return record.last_results([name for name in TITLES if name != WATCH])
 
 
 def _recorded(

@@ -43,6 +43,13 @@ def last_result(check: str) -> CheckResult | None:
     return CheckResult.objects.filter(check_name=check).order_by("-id").first()
 
 
+def last_results(checks: list[str]) -> dict[str, CheckResult]:
+    """Returns `last_result` of each check that has one. The ORM would take 15 ms, and anybody may ask `/readyz`."""
+    newest = ", ".join(["(SELECT max(id) FROM monitoring_checkresult WHERE check_name = %s)"] * len(checks))
+    found = CheckResult.objects.raw(f"SELECT * FROM monitoring_checkresult WHERE id IN ({newest})", checks)
+    return {each.check_name: each for each in found}
+
+
 def last_id(check: str) -> int:
     """Returns the value for `Run.after`."""
     last = last_result(check)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from threading import get_ident
 from typing import Any
 
 import pytest
-from django.contrib.auth.hashers import MD5PasswordHasher
+from django.contrib.auth.hashers import MD5PasswordHasher, PBKDF2PasswordHasher
 from django.contrib.auth.models import User
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
@@ -71,6 +72,18 @@ def test_after_too_many_wrong_passwords_the_page_says_when_to_try_again(
     assert f"Too many wrong passwords. Try again in {PERIOD_S - 7} seconds." in answer.content.decode()
     clock.now += PERIOD_S - 7
     assert log_in(client, PASSWORD).status_code == 302
+
+
+def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
+    client: Any, olga: User, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.PASSWORD_HASHERS = ["txstore.accounts.hashing.Hasher"]
+    olga.set_password(PASSWORD)
+    olga.save()
+    threads, encode = [], PBKDF2PasswordHasher.encode
+    monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *args: threads.append(get_ident()) or encode(*args))
+    assert [log_in(client).status_code, log_in(client, PASSWORD).status_code] == [200, 302]
+    assert [thread == get_ident() for thread in threads] == [True, False]
 
 
 def test_setting_the_clock_back_does_not_extend_a_lockout(client: Any, clock: Clock) -> None:

@@ -12,6 +12,7 @@ from django.utils import timezone
 from knox.models import AuthToken
 
 from tests.api.test_errors import check_problem
+from txstore.api.auth import memory
 from txstore.api.endpoints import tokens
 
 PATH = "/api/v1/tokens"
@@ -28,6 +29,12 @@ def bob(client: Any) -> Any:
         return getattr(client, method)(path, body, **options)
 
     return send
+
+
+def test_one_users_tokens_do_not_send_other_users_to_the_database(bob: Any, api: Any) -> None:
+    api.get(PATH)
+    bob("delete", bob("post", body={"lifetime_s": 60})["Location"])
+    assert memory.get(b"home") is not None
 
 
 def test_a_token_is_made_used_shown_and_revoked(bob: Any, client: Any) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from txstore.web.crowd import BYTES_A_SECOND, STRANGERS_A_SECOND, Crowd
+from txstore.web.crowd import BYTES_A_SECOND, PHASES, STRANGERS_A_SECOND, Crowd
 
 
 class Line:
@@ -37,6 +37,20 @@ def crowd() -> Crowd:
     return Crowd(16, 100)
 
 
+def pass_a_second(crowd: Crowd) -> None:
+    for phase in range(PHASES):
+        crowd.sweep(phase)
+
+
+def test_paused_owners_do_not_all_resume_in_the_same_instant() -> None:
+    crowd = Crowd(1_000, 100)
+    lines = [Line(crowd, f"user {number}") for number in range(500)]
+    for line in lines:
+        crowd.received(line, BYTES_A_SECOND + 1)
+    crowd.sweep(0)
+    assert 0 < sum(not line.is_paused for line in lines) < 150
+
+
 def test_the_owner_with_the_most_connections_loses_the_longest_idle_one(crowd: Crowd) -> None:
     modest = Line(crowd, "anna")
     greedy = [Line(crowd, "ben") for _ in range(15)]
@@ -56,7 +70,7 @@ def test_an_address_that_starts_too_many_requests_is_paused_until_the_next_secon
         crowd.begins(busy)
         crowd.begins(known)
     assert (busy.is_paused, quiet.is_paused, known.is_paused) == (True, False, False)
-    crowd.sweep()
+    pass_a_second(crowd)
     assert not busy.is_paused
 
 
@@ -85,7 +99,7 @@ def test_a_new_connection_ends_if_all_others_wait_for_answers(crowd: Crowd) -> N
 def test_the_owner_with_the_most_memory_loses_their_largest_connection(crowd: Crowd) -> None:
     modest = Line(crowd, "anna", held=45)
     greedy = [Line(crowd, "ben", held=held) for held in (20, 30, 25)]
-    crowd.sweep()
+    pass_a_second(crowd)
     assert [line.is_ended for line in greedy] == [False, True, False]
     assert not modest.is_ended
 
@@ -98,5 +112,5 @@ def test_an_owner_who_sends_too_much_is_paused_until_the_next_second(crowd: Crow
     crowd.received(quiet, 1)
     assert busy.is_paused
     assert not quiet.is_paused
-    crowd.sweep()
+    pass_a_second(crowd)
     assert not busy.is_paused

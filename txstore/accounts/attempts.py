@@ -34,6 +34,7 @@ class Attempt:
     """An attempt counts against each `(what, limit)`. A period begins with its first attempt."""
 
     def __init__(self, *counts: tuple[str, Limit]) -> None:
+        self.is_repeated = False  # a counter already had a wrong or unfinished attempt
         self._counts = counts
         self._taken: list[tuple[BaseCache, str]] = []
 
@@ -42,6 +43,7 @@ class Attempt:
         now = time.time()
         for what, limit in self._counts:
             count, until = self._take(hashlib.sha256(what.encode()).hexdigest(), limit.period_s, now)
+            self.is_repeated |= count > 1
             if count > limit.most:
                 return until - now
         return 0.0

@@ -11,9 +11,6 @@ from __future__ import annotations
 
 import math
 import secrets
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.core import signing
@@ -22,6 +19,7 @@ from django.http import HttpRequest
 from unfold.forms import AdminOwnPasswordChangeForm, AuthenticationForm
 
 from txstore.accounts.attempts import Attempt, Limit, address_of
+from txstore.accounts.hashing import in_background
 
 PERIOD_S = 300
 USER_AT_ADDRESS = Limit(5, PERIOD_S)
@@ -29,8 +27,6 @@ ADDRESS = Limit(30, PERIOD_S)
 USER = Limit(100, PERIOD_S)
 BROWSER = Limit(10, PERIOD_S)
 COOKIE, COOKIE_S = "txstore-browser", 180 * 86_400
-
-_hashing = threading.Lock()
 
 
 def attempt(request: HttpRequest, name: str) -> Attempt:
@@ -41,13 +37,6 @@ def attempt(request: HttpRequest, name: str) -> Attempt:
     return Attempt(
         (f"user {name} at {address}", USER_AT_ADDRESS), (f"address {address}", ADDRESS), (f"user {name}", USER)
     )
-
-
-@contextmanager
-def _turn_to_hash(request: HttpRequest, name: str) -> Iterator[None]:
-    """Lets unknown browsers check one password at a time, because each check takes a core for half a second."""
-    with nullcontext() if _browser(request, name) else _hashing:
-        yield
 
 
 def refuse(request: HttpRequest, wait_s: float) -> ValidationError:
@@ -67,7 +56,7 @@ class LoginForm(AuthenticationForm):
         one = attempt(self.request, name)
         if wait_s := one.begin():
             raise refuse(self.request, wait_s)
-        with _turn_to_hash(self.request, name):
+        with in_background(one.is_repeated):
             cleaned: dict[str, Any] = super().clean()
         one.succeeded()
         return cleaned

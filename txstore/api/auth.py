@@ -70,9 +70,12 @@ class Memory:
                 self._holders.clear()
             self._holders[digest] = holder
 
-    def clear(self) -> None:
+    def clear(self, user: int | None = None) -> None:
+        """Drops the entries of one user, or all."""
         self.changes += 1
-        self._holders.clear()
+        for digest, holder in self._holders.copy().items():
+            if user in (None, holder.user.pk):
+                self._holders.pop(digest, None)
 
 
 class HomeToken:
@@ -191,12 +194,13 @@ def _forget_when_users_change() -> None:
         m2m_changed.connect(_forget, sender=relation, dispatch_uid="forget")
 
 
-def _forget(update_fields: frozenset[str] | None = None, **_: Any) -> None:
+def _forget(instance: Any, update_fields: frozenset[str] | None = None, **_: Any) -> None:
     """Clears the cache now and after the commit, because other threads read the old rows until then."""
     if update_fields == {"last_login"}:
         return  # or else repeated log-ins of one user would keep the cache empty for all
-    memory.clear()
-    transaction.on_commit(memory.clear)
+    user = instance.user_id if isinstance(instance, AuthToken) else None  # every user may create and delete tokens
+    memory.clear(user)
+    transaction.on_commit(lambda: memory.clear(user))
 
 
 _forget_when_users_change()

@@ -45,7 +45,7 @@ def index(request: HttpRequest) -> HttpResponse:
     """Lists the titles of all pages, grouped by folder."""
     pages = [name for name, file in files().items() if file.endswith(SHOWN)]
     folders = [
-        {"name": folder.capitalize(), "pages": [(ROOT + name, read(name + SHOWN).title) for name in inside]}
+        {"name": folder.capitalize(), "pages": [(ROOT + name, _title(name + SHOWN)) for name in inside]}
         for folder, inside in groupby(pages, lambda name: name.partition("/")[0] if "/" in name else "")
     ]
     return whole(request, "txstore/docs", "Documentation", {"folders": folders})
@@ -75,6 +75,13 @@ def _sort_key(file: str) -> tuple[str, int, str]:
     folder, _, name = file.rpartition("/")
     number = re.match(r"\d+", name)
     return folder, int(number[0]) if number else 0, name
+
+
+@once
+def _title(file: str) -> str:
+    """Parses only the first heading, because rendering all pages would delay other requests for 0.3 s."""
+    line = next(line for line in (DOCS / file).read_text().splitlines() if line.startswith("# "))
+    return "".join(part.content for part in MARKDOWN.parse(line)[1].children or [])
 
 
 @once

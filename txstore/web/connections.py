@@ -73,6 +73,8 @@ class Connection(HttpToolsProtocol):
         super().connection_lost(exc)
         if self.job is not None:
             self.job.abandon()
+        self.pipeline.clear()
+        vars(self).update(cycle=None, scope=None)  # breaks the reference cycles, which would prolong collections
 
     def data_received(self, data: bytes) -> None:
         if self.is_paused and self.cycle is None:
@@ -143,7 +145,7 @@ class Connection(HttpToolsProtocol):
 
     def mark_disconnected(self, scope: Any) -> None:
         """Marks a request as disconnected. uvicorn fails to do that if pipelined requests follow it."""
-        scope["state"]["cycle"].disconnected = True
+        scope["state"].pop("cycle").disconnected = True
 
     # crowd.py calls these methods.
 

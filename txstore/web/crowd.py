@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from typing import Protocol
 
+PHASES = 10
 STRANGERS_SHARE = 8
 BYTES_A_SECOND = 8 << 20
 STRANGERS_A_SECOND, LEAST_SHARE = 400, 4  # each blocks the event loop for half a millisecond (measured)
@@ -55,7 +56,7 @@ class Crowd:
         self._bytes_most = bytes_most
         self._received: Counter[str] = Counter()  # bytes of this second, by owner
         self._begun: Counter[str] = Counter()  # connections and requests of this second, by the address of a stranger
-        self._paused: list[Member] = []
+        self._paused: dict[str, list[Member]] = {}  # by owner
         self._owners: dict[str, dict[Member, None]] = {}  # the longest-idle connection comes first
 
     def __len__(self) -> int:
@@ -110,20 +111,21 @@ class Crowd:
 
     def _pause(self, member: Member) -> None:
         member.pause()
-        self._paused.append(member)
+        self._paused.setdefault(member.owner, []).append(member)
 
-    def sweep(self) -> None:
-        """Resets the rates, and enforces the time and memory limits. Call it once a second."""
+    def sweep(self, phase: int) -> None:
+        """Resets the rates, and enforces the time and memory limits. Call it once a second for each of the PHASES.
+        Each owner belongs to one phase, so that the paused connections do not all return in the same instant."""
         now = time.monotonic()
-        self._received.clear()
-        self._begun.clear()
-        paused, self._paused = self._paused, []
-        for member in paused:
-            member.resume()
-        for own in list(self._owners.values()):
-            for member in list(own):
-                member.check(now)
-        self._free_memory()
+        for owner in {*self._owners, *self._received, *self._begun, *self._paused}:
+            if hash(owner) % PHASES == phase:
+                del self._received[owner], self._begun[owner]
+                for member in self._paused.pop(owner, []):
+                    member.resume()
+                for member in list(self._owners.get(owner, {})):
+                    member.check(now)
+        if phase == 0:
+            self._free_memory()
 
     def _longest_idle(self, among_strangers: bool) -> Member | None:
         """Returns the connection to close, or None if all of them wait for responses."""

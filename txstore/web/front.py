@@ -14,6 +14,7 @@ import asyncio
 import logging
 import sys
 import time
+import traceback
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -27,10 +28,11 @@ from txstore.web.answers import Answer, problem
 from txstore.web.callers import Caller, Callers
 from txstore.web.connections import Connection
 from txstore.web.django_calls import AUTHENTICATED, ask, authenticate
+from txstore.web.garbage import Garbage
 from txstore.web.jobs import Job
 from txstore.web.lanes import Lane
 from txstore.web.limits import Limits
-from txstore.web.pace import Pace
+from txstore.web.pace import SMALL_STRANGER, Pace
 from txstore.web.threads import Threads
 
 SAME_FOR_ALL = ("/healthz", "/readyz", "/metrics")
@@ -38,6 +40,7 @@ HEALTH = (*SAME_FOR_ALL, "/api/v1/health")
 # These threads are reserved for their kind of request.
 HEALTH_THREADS, PAGE_THREADS, STRANGER_THREADS = 8, 16, 8
 STRANGER_BODY_BYTES = 64 << 10
+CANCELLED_S = 0.1  # the CPU time charged for a cancelled request, for which nodes kill and replace helper processes
 PAUSE_S = 0.1
 NOTICE_S = 0.02  # the interval between measurements of the event loop's lag
 SHORT_S = 0.0005
@@ -59,9 +62,10 @@ class Front:
         self._jobs, self._is_watching = 0, False
         may_begin = self._pace.may_begin
         self._users, self._pages = self._lane(limits.threads, may_begin), self._lane(PAGE_THREADS, may_begin)
-        self._visitors, self._strangers = (self._lane(STRANGER_THREADS, may_begin) for _ in range(2))
+        stranger_may_begin = partial(may_begin, small=SMALL_STRANGER)
+        self._visitors, self._strangers = (self._lane(STRANGER_THREADS, stranger_may_begin) for _ in range(2))
         self._health = self._lane(HEALTH_THREADS, lambda _: True)
-        self._threads = Threads()
+        self._threads, self._garbage = Threads(), Garbage()
         lanes = (self._users, self._pages, self._visitors, self._strangers, self._health)
         metrics.gauges["txstore_http_requests_waiting"] = lambda: sum(lane.waiting for lane in lanes)
 
@@ -165,8 +169,8 @@ class Front:
         try:
             with job.work:
                 answer = job.ask(job, environ)
-        except Cancelled:
-            pass
+        except Cancelled as cancelled:
+            traceback.clear_frames(cancelled.__traceback__)  # frees the parsed body without a garbage collection
         except Exception:  # this is a bug of the server, because Django handles the errors of its views
             logger.exception("%s %s failed", job.scope["method"], job.scope["path"])
             answer = problem(internal(job.scope["method"]))
@@ -175,12 +179,13 @@ class Front:
     def _ended(self, job: Job, answer: Answer | None, environ: dict[str, Any], cpu_s: float) -> None:
         """Finishes the job on the event loop."""
         self._threads.done()
-        self._pace.used(job.caller.name, cpu_s)
+        self._pace.used(job.caller.name, cpu_s + (CANCELLED_S if job.work.is_cancelled else 0.0))
         name = job.caller.name
         if answer is not None:
             job.caller = self._callers.learn(job.caller, environ, answer.status)
         job.finish(answer)
         job.leave(name)
+        self._garbage.add(len(job.body) + (len(answer.body) if answer else 0))
 
 
 async def _read(

@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterable
 LATE_S = 0.01
 LESS, MORE = 0.9, 0.01
 LEAST, MOST = 0.1, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
-SMALL = 0.05  # a caller below this rate (about 40 point reads a second) never waits
+SMALL = 0.1  # a user below this rate (about 50 point reads a second) never waits
+SMALL_STRANGER = 0.01  # the same for an address without credentials, of which an attacker can have many
 LATELY_S = 1.0  # the time constant with which past usage decays
 
 
@@ -35,9 +36,9 @@ class Pace:
         """Adds the CPU time of one request."""
         self._used[caller] = self._used.get(caller, 0.0) + cpu_s
 
-    def may_begin(self, caller: str) -> bool:
+    def may_begin(self, caller: str, small: float = SMALL) -> bool:
         """Returns whether the caller's next request may start now."""
-        return self._used.get(caller, 0.0) <= self._share
+        return self._used.get(caller, 0.0) <= max(small, self._share)
 
     @property
     def is_slowing(self) -> bool:
@@ -51,7 +52,7 @@ class Pace:
         kept = math.exp((self._noticed_at - now) / LATELY_S)
         self._noticed_at = now
         self._used = {caller: used * kept for caller, used in self._used.items() if used > SMALL / 100}
-        self._share = math.inf if len(self._used) < 2 else max(SMALL, fair_share(self._used.values(), self._rate))
+        self._share = math.inf if len(self._used) < 2 else fair_share(self._used.values(), self._rate)
 
 
 def fair_share(needs: Iterable[float], rate: float) -> float:

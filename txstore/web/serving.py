@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import resource
 from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
 import uvicorn
-from django.urls import get_resolver
 
 from monitoring.checks import oversight
 from txstore import tracing
@@ -17,20 +15,13 @@ from txstore.databases import registry
 from txstore.machine.supervisor import STOP_S
 from txstore.web import metrics
 from txstore.web.connections import Connection
-from txstore.web.crowd import Crowd
+from txstore.web.crowd import PHASES, Crowd
 from txstore.web.front import Front
+from txstore.web.garbage import freeze_loaded_objects
 from txstore.web.limits import Limits
 
 OTHER_FILES = 512
 """This many descriptors are reserved for connections to nodes and databases, and for static files."""
-
-
-def freeze_loaded_objects() -> None:
-    """Excludes everything loaded so far from garbage collection, which otherwise paused the server for half a
-    second."""
-    get_resolver().url_patterns  # noqa: B018  (loads all pages)
-    gc.collect()
-    gc.freeze()
 
 
 def serve(application: Callable[..., Any], address: str, port: int, limits: Limits) -> None:
@@ -71,8 +62,7 @@ class Server(uvicorn.Server):
 
     async def on_tick(self, counter: int) -> bool:
         """uvicorn calls this ten times a second."""
-        if counter % 10 == 0:
-            self._crowd.sweep()
+        self._crowd.sweep(counter % PHASES)
         return await super().on_tick(counter)
 
     async def shutdown(self, sockets: Any = None) -> None:

@@ -32,6 +32,12 @@ def readiness(me: Attacker) -> None:
 
 
 @attack(STRANGER)
+def scrapes(me: Attacker) -> None:
+    """Asks for /metrics in a loop, which asks the nodes."""
+    me.ask("GET", "/metrics")
+
+
+@attack(STRANGER)
 def api_document(me: Attacker) -> None:
     """Asks for the OpenAPI document in a loop, in either form."""
     me.ask("GET", "/api/schema/", Accept=me.random.choice(["application/json", "application/vnd.oai.openapi", "*/*"]))

@@ -20,6 +20,13 @@ def lists_and_traces(me: Attacker) -> None:
 
 
 @attack(READER)
+def searches(me: Attacker) -> None:
+    """Searches all remembered transactions for a text that none has, and lists the running work."""
+    me.ask("GET", f"{TRANSACTIONS}?statement={me.random.randbytes(50).hex()}")
+    me.ask("GET", "/api/v1/running")
+
+
+@attack(READER)
 def unknown_fates(me: Attacker) -> None:
     """Asks for the fate of keys that nobody has used."""
     me.ask("GET", f"{TRANSACTIONS}/{uuid.uuid4()}")

@@ -1,0 +1,48 @@
+"""Checks repeated password attempts one at a time and at a low priority. Each takes a core for half a second."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+
+from django.contrib.auth.hashers import PBKDF2PasswordHasher
+
+from nodes.client.work import interruptible
+
+NICENESS = 12
+
+
+def _lower_priority() -> None:
+    if sys.platform == "linux":  # elsewhere, this would slow down the whole process
+        with suppress(OSError):
+            os.nice(NICENESS)
+
+
+_background = ThreadPoolExecutor(1, "checks passwords", _lower_priority)
+_is_deferred = ContextVar("txstore.hashing", default=False)
+
+
+@contextmanager
+def in_background(is_deferred: bool) -> Iterator[None]:
+    token = _is_deferred.set(is_deferred)
+    try:
+        yield
+    finally:
+        _is_deferred.reset(token)
+
+
+class Hasher(PBKDF2PasswordHasher):
+    """Computes Django's usual hashes. One that waits for the background thread is dropped if its caller hangs up."""
+
+    def encode(self, password: str, salt: str, iterations: int | None = None) -> str:
+        if not _is_deferred.get():
+            return str(super().encode(password, salt, iterations))
+        hashed = _background.submit(super().encode, password, salt, iterations)
+        try:
+            return str(interruptible(hashed.result, hashed.cancel))
+        finally:
+            hashed.cancel()  # the caller may have hung up before the wait began
