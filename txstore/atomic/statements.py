@@ -57,7 +57,8 @@ class Statements:
             raise
         finally:
             self.since = None
-        if _has_ended(context["cursor"].cursor, sql):
+        is_idle = context["connection"].connection.info.transaction_status == TransactionStatus.IDLE
+        if is_idle or _has_restarted(context["cursor"].cursor, sql):
             words = f"a command within {sql.strip()!r} has ended the transaction of the database"
             raise transaction.TransactionManagementError(
                 f"{words} {context['connection'].alias}; the other databases are rolled back"
@@ -65,10 +66,8 @@ class Statements:
         return found
 
 
-def _has_ended(cursor: Any, sql: str) -> bool:
-    """Returns whether one of several commands has ended the transaction, even if a later one began another."""
-    if cursor.connection.info.transaction_status == TransactionStatus.IDLE:
-        return True
+def _has_restarted(cursor: Any, sql: str) -> bool:
+    """Returns whether a text with several commands has ended the transaction and begun another."""
     if ";" not in sql or not isinstance(cursor, Cursor) or not cursor.nextset():
         return False
     tags = {each.statusmessage for each in cursor.results()}

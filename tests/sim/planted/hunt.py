@@ -223,13 +223,14 @@ def hunt(patch: Path, seeds: int = SEEDS) -> Find:
 
 
 def _play(patch: Path, code: Path) -> Find:
-    """Runs the bug's test on the copy. Only a failed assertion counts as finding the bug."""
+    """Runs the bug's test on the copy. Only a failed assertion or a violated invariant counts as finding the bug."""
     test = PLAYED[patch.stem]
     command = [sys.executable, "-B", "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "no:django", test]
     done = subprocess.run(command, cwd=code, capture_output=True, text=True, check=False)
     if done.returncode == 0 and "1 passed" in done.stdout:
         return Find(patch.stem, -1, "", "")
-    asserted = any(words in done.stdout for words in ("AssertionError", "E       assert ", "DID NOT RAISE"))
+    signs = ("AssertionError", "E       assert ", "DID NOT RAISE", "tests.sim.truth.Violation: ")
+    asserted = any(words in done.stdout for words in signs)
     if done.returncode != 1 or "1 failed" not in done.stdout or not asserted:
         raise AssertionError(f"{patch.name}: {test} itself failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
     return Find(patch.stem, 0, "played", test.partition("::")[2])
