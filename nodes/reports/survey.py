@@ -316,7 +316,9 @@ class Survey:
 
     def _give_up(self, number: int) -> None:
         if number in self._asked:
-            self._silent.update(self._missing(number))
+            for node in self._missing(number):
+                self._silent.add(node)
+                self._around.tell(node, AskNodeStatus(PROBE))
             self._finish(number)
 
     def _missing(self, number: int) -> list[int]:

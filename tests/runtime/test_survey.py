@@ -10,7 +10,7 @@ import pytest
 from nodes import ids
 from nodes.core.membership import Members
 from nodes.errors import BadRequest, NotFound, StoreError, Unavailable
-from nodes.reports.survey import REMARKABLE_TICKS, WAIT_S, Survey
+from nodes.reports.survey import PROBE, REMARKABLE_TICKS, WAIT_S, Survey
 from nodes.reports.trace import Record
 from nodes.requests import Fate, Step, Trace, Transactions
 from nodes.runtime.messages import (
@@ -57,6 +57,7 @@ class Around:
         self.now_ms = 50_000
         self.clock_set_ms = 0
         self.told: list[tuple[int, Any]] = []
+        self.probed: list[int] = []
         self.timers: list[tuple[float, Callable[[], None]]] = []
         self.founded = True
         self.remarkable: list[Any] = []
@@ -69,7 +70,9 @@ class Around:
         return {"s1": Members((1, 2, 3))}
 
     def tell(self, peer: int, message: Any) -> None:
-        if peer in self.connected:
+        if message == AskNodeStatus(PROBE):
+            self.probed.append(peer)
+        elif peer in self.connected:
             self.told.append((peer, message))
 
     def is_connected(self, peer: int) -> bool:
@@ -129,6 +132,19 @@ def around() -> Around:
 
 def up(status: dict[str, Any]) -> list[int]:
     return [node["node"] for node in status["nodes"] if node["up"]]
+
+
+def test_one_lost_answer_does_not_drop_a_node_from_the_next_status(around: Around) -> None:
+    told: list[Any] = []
+    around.survey.status(True, told.append)
+    around.time_is_up()
+    for peer in around.probed:
+        around.survey.receive(peer, NodeStatusIs(PROBE, own_status(peer)))
+    around.told.clear()
+    around.survey.status(True, told.append)
+    around.answer_status(2)
+    around.answer_status(3)
+    assert [up(status) for status in told] == [[1], [1, 2, 3]]
 
 
 def test_a_narrow_status_asks_nobody(around: Around) -> None:
