@@ -39,6 +39,7 @@ from nodes.workload import Search, Workload
 
 WAIT_S = 0.75  # well below SILENCE_S, after which a client turns to another node
 REMARKABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer
+PROBE = 0  # no survey has this number; the answer ends a node's silence before the next survey would leave it out
 FATE_WAIT_MS, CATALOG_TICKS = 1_000, 40
 ANSWERS = (NodeStatusIs, NodeTransactionsAre, NodeTraceIs, NodeDoubtsAre, NodeCommitsAre, NodeMetricsAre, WorkloadIs)
 
