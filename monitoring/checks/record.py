@@ -38,13 +38,9 @@ class Run:
     after: int = 0
 
 
-def last_result(check: str) -> CheckResult | None:
-    """Orders by id, because timestamps mislead after the clock is set back."""
-    return CheckResult.objects.filter(check_name=check).order_by("-id").first()
-
-
 def last_results(checks: list[str]) -> dict[str, CheckResult]:
-    """Returns `last_result` of each check that has one. The ORM would take 15 ms, and anybody may ask `/readyz`."""
+    """Returns the newest result of each check that has one, by id, because the clock may have been set back.
+    The ORM would take 15 ms, and anybody may ask `/readyz`."""
     newest = ", ".join(["(SELECT max(id) FROM monitoring_checkresult WHERE check_name = %s)"] * len(checks))
     found = CheckResult.objects.raw(f"SELECT * FROM monitoring_checkresult WHERE id IN ({newest})", checks)
     return {each.check_name: each for each in found}
@@ -52,7 +48,7 @@ def last_results(checks: list[str]) -> dict[str, CheckResult]:
 
 def last_id(check: str) -> int:
     """Returns the value for `Run.after`."""
-    last = last_result(check)
+    last = last_results([check]).get(check)
     return last.pk if last else 0
 
 

@@ -35,10 +35,6 @@ class Page(NamedTuple):
     headings: list[Heading]
     html: str
 
-    @property
-    def title(self) -> str:
-        return self.headings[0].words
-
 
 @require_safe
 def index(request: HttpRequest) -> HttpResponse:
@@ -60,7 +56,7 @@ def page(request: HttpRequest, name: str) -> HttpResponse | FileResponse:
         return FileResponse((DOCS / file).open("rb"), content_type=SENT[posixpath.splitext(file)[1]])
     found = read(file)
     parts = [heading for heading in found.headings if heading.level == 2]
-    return whole(request, "txstore/docs_page", found.title, {"html": found.html, "parts": parts})
+    return whole(request, "txstore/docs_page", _title(file), {"html": found.html, "parts": parts})
 
 
 @once
