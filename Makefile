@@ -6,7 +6,10 @@ MINUTES ?= 30
 ROUNDS ?= 50
 ARGS ?=
 
-# These tests start no servers and do not depend on timing, so they run in parallel with the others, at low priority.
+# The tests start thousands of Python processes. With this variable, each would compile the sources again.
+unexport PYTHONDONTWRITEBYTECODE
+
+# These tests do not depend on timing, so they run in parallel with the others, at low priority.
 CORES := tests/contract tests/core tests/sim tests/sql tests/storage tests/wire
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
@@ -16,7 +19,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 	gcc python3-dev prometheus prometheus-alertmanager
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
-	drill reset fresh image venv packages
+	sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
 
 help:
 	@echo "make up            start the cluster, the web server, a Celery worker and beat; Ctrl-C stops them"
@@ -34,6 +37,11 @@ help:
 	@echo "make failover      measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
 	@echo "make drill         cause six faults under load, and show what reports each first (ARGS=\"--steady 60\"); needs root"
 	@echo "make soak          check that memory and disk use stay flat under full load (MINUTES=30)"
+	@echo "make sql-random    compare random queries and writes with PostgreSQL (COUNT=100000 SEED=7)"
+	@echo "make sql-logic     run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
+	@echo "make sql-django    replay recorded statements of Django's tests on both (FILE=recorded.jsonl.xz)"
+	@echo "make tpcc          run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
+	@echo "make tpch          compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
 	@echo "make bench         run the benchmarks, side by side with PostgreSQL"
 	@echo "make reset         delete the home and its data, after asking"
 	@echo "make fresh         run make up and make test in a new Debian root; needs root and debootstrap"
@@ -103,6 +111,22 @@ drill: packages venv
 
 soak: venv
 	$(PYTHON) -m tests.e2e.soak --minutes $(MINUTES)
+
+sql-random: COUNT = 100000
+sql-random: venv
+	$(PYTHON) -m tests.sql.fuzz --count $(COUNT) $(if $(SEED),--seed $(SEED)) $(ARGS)
+
+sql-logic: venv
+	$(PYTHON) -m tests.sql.logic $(FILES)
+
+sql-django: venv
+	$(PYTHON) -m tests.sql.django_replay $(FILE)
+
+tpcc: venv
+	$(PYTHON) -m tests.sql.tpc.c $(ARGS)
+
+tpch: venv
+	$(PYTHON) -m tests.sql.tpc.h $(ARGS)
 
 bench: packages compiled
 	$(PYTHON) -m benchmarks

@@ -23,7 +23,21 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Protocol
 
-from benchmarks import atomic, clients, contended, facts, footprint, pairs, postgres, report, rest, starts, store
+from benchmarks import (
+    atomic,
+    clients,
+    contended,
+    facts,
+    footprint,
+    loading,
+    pairs,
+    postgres,
+    queries,
+    report,
+    rest,
+    starts,
+    store,
+)
 
 ROWS, BALANCE = 100_000, 1_000
 OUR_CLIENTS, PEER_CLIENTS, ONE_WIDTH = (1, 16, 64, 128), (8, 16, 32, 64), (16,)
@@ -61,11 +75,15 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
     report.HOT_PEER: (lambda directory, _: contended.Serializable(directory), ONE_WIDTH),
     "atomic-3": (lambda directory, _: atomic.Atomic(directory), (1, *ONE_WIDTH)),
     report.ATOMIC_PEER: (lambda directory, _: atomic.Peer(directory), (1, *ONE_WIDTH)),
+    "reads-3": (lambda directory, _: queries.Reads(directory), (1, 16, 64)),
+    report.READ_PEER: (lambda directory, _: queries.PeerReads(directory), (1, 2, 16)),
 }
 # These measurements return named figures instead of a rate.
 FIGURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "nodes": starts.measure,
+    "queries": queries.measure,
     "up": footprint.measure,
+    "loading": loading.measure,
 }
 NAMES = [*SUBJECTS, *FIGURES]
 # The key says whether the subject's nodes are compiled. Peers have None.

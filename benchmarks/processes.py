@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -58,8 +58,17 @@ def family(pid: int) -> list[int]:
 
 def family_cpu_s(pid: int) -> float:
     """Returns the CPU seconds of the process and its living descendants."""
+    return _family_total(pid, cpu_s)
+
+
+def family_pss_mb(pid: int) -> float:
+    """Returns the Pss of the process and its living descendants, in MB."""
+    return _family_total(pid, pss_mb)
+
+
+def _family_total(pid: int, measure: Callable[[int], float]) -> float:
     total = 0.0
     for each in family(pid):
-        with suppress(FileNotFoundError, ProcessLookupError):
-            total += cpu_s(each)
+        with suppress(FileNotFoundError, ProcessLookupError, RuntimeError):  # it has just ended
+            total += measure(each)
     return total

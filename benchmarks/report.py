@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 PEER, REST_PEER, HOT_PEER, ATOMIC_PEER = "postgres-2pc", "rest-2pc", "contended-postgres", "atomic-2pc"
+READ_PEER = "reads-postgres"
 
 
 @dataclass(frozen=True)
@@ -37,14 +38,19 @@ FASTER = (
     Faster("contended-1", HOT_PEER, 0.5),
     Faster("contended-3", HOT_PEER, 0.2),
     Faster("atomic-3", ATOMIC_PEER, 0.5),
+    Faster("reads-3", READ_PEER, 0.5),
 )
 AT_MOST = (
     AtMost("nodes", "first_s", 5.0, "s", "all groups are led, at the first start"),
     AtMost("nodes", "again_s", 5.0, "s", "all groups are led, at a later start"),
-    AtMost("up", "nodes_mb", 300.0, "MB", "Pss of the three nodes, idle"),
+    AtMost("queries", "new_text_ms", 2.0, "ms", "the first execution of a text"),
+    AtMost("queries", "join_ms", 5.0, "ms", "a join of two tables by key"),
+    AtMost("up", "nodes_mb", 300.0, "MB", "Pss of the three nodes with their PostgreSQL, idle"),
     AtMost("up", "all_mb", 900.0, "MB", "Pss of all of up, idle"),
     AtMost("up", "cpu_percent", 5.0, "% of a core", "CPU of the three nodes, idle"),
     AtMost("up", "ready_s", 12.0, "s", "make up on an installed home, until /readyz is 200"),
+    AtMost("loading", "load_s", 5.0, "s", "loading a CSV file, with three replicas"),
+    AtMost("loading", "revenue_s", 2.0, "s", "revenue per day over four such files"),
 )
 PEERS = {each.subject: each.peer for each in FASTER} | {each.peer: each.peer for each in FASTER}
 PEERS |= {"interactive-1": "txstore-1"}  # this has no bar; it shows the cost of round trips

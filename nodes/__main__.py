@@ -19,7 +19,6 @@ from nodes.runtime.config import Config, ConfigError, from_environment, load
 from nodes.version import VERSION
 
 CHECK_S = 3.0
-NICENESS = 3  # a node gets half the CPU share of a normal process that competes with it
 
 
 def main() -> int:
@@ -63,22 +62,18 @@ def serve(config: Config) -> int:
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s")
     code = "compiled" if compiled.is_running() else "interpreted"
     logging.info("n%d runs %s code of txstore %s", config.node, code, VERSION)
-    _lower_priority()
+    _use_batch_scheduling()
     listener.allow_most_descriptors()
     return process.serve(config)
 
 
-def _lower_priority() -> None:
-    """Stops the node from preempting other processes. On a busy machine it then handles more messages per turn and per
-    sync, and a web server, whose threads share the GIL, runs first.
+def _use_batch_scheduling() -> None:
+    """Stops the node from preempting other processes, so that it handles more messages per turn and per sync.
 
-    Measured on two CPUs with three nodes, a web server and 16 clients: a transfer takes 8 % less node CPU. NICENESS
-    raises throughput by 4 % through the web server, and leaves it unchanged through the native client.
+    Measured on two CPUs with three nodes, a web server and 16 clients: a transfer takes 8 % less node CPU.
     """
-    with suppress(OSError):  # a container may forbid both calls
-        os.nice(NICENESS)
     if hasattr(os, "SCHED_BATCH"):
-        with suppress(OSError):
+        with suppress(OSError):  # a container may forbid it
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 

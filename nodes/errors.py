@@ -111,6 +111,11 @@ class NotSupported(BadRequest):
     code, sqlstate = "not_supported", "0A000"
 
 
+def not_upgraded(what: str) -> NotSupported:
+    """Returns the error for a feature that writes a new format while `is_upgraded` is false."""
+    return NotSupported(f"{what} needs the new version of txstore on every node: finish the upgrade first")
+
+
 class Conflict(StoreError):
     """The transaction was wounded by another, or timed out waiting for its lock. A retry can help."""
 
@@ -216,6 +221,8 @@ class Corrupt(Exception):
 def fault(error: Exception) -> StoreError:
     """Logs a bug that a statement triggered, and returns the client's error. The node must survive, because clients
     would send the same statement to the next node and crash them all."""
+    if isinstance(error, MemoryError):  # a helper process has a limit
+        return TooLarge("the statement needs too much memory; nothing happened", sqlstate="53200")
     _log.error("a statement triggered a bug: %r", error, exc_info=error)
     words = f"this statement triggers a bug in the store ({type(error).__name__}), which the node's log describes"
     return StoreError(f"{words}; nothing happened", sqlstate="XX000")

@@ -26,7 +26,7 @@ def result_to_json(result: Result) -> Any:
     """Returns a statement's column names, rows and row count."""
     if result.json:
         return msgspec.Raw(result.json)
-    converters = [_OF_TYPE.get(column.type) for column in result.columns]
+    converters = [_converter(column.type) for column in result.columns]
     rows = result.rows
     if any(converters):
         rows = [[to_json(v) if to_json else v for v, to_json in zip(row, converters, strict=True)] for row in rows]
@@ -36,12 +36,12 @@ def result_to_json(result: Result) -> Any:
 def large_as_text(result: Result) -> Result:
     """Converts a large result to JSON text, and returns a small one unchanged."""
     text = msgspec.json.encode(result_to_json(result))
-    return Result(json=text) if len(text) > LARGE_BYTES else result
+    return Result(json=text, next=result.next) if len(text) > LARGE_BYTES else result
 
 
 def value_to_json(value: Value, type: str) -> Value:
     """`type` is the value's SQL type."""
-    converter = _OF_TYPE.get(type)
+    converter = _converter(type)
     return converter(value) if converter else value
 
 
@@ -54,6 +54,17 @@ def untyped_to_json(value: Value) -> Value:
 def time_to_json(time: datetime) -> str:
     """Returns ISO 8601 in UTC, with microseconds."""
     return time.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+def _converter(type: str) -> Callable[[Value], Value] | None:
+    element = _OF_TYPE.get(type.removesuffix("[]"))
+    if element is None or not type.endswith("[]"):
+        return element
+
+    def convert(value: Value) -> Value:
+        return [convert(each) for each in value] if isinstance(value, list) else element(value)
+
+    return convert
 
 
 def _bigint_to_json(value: Value) -> Value:
@@ -76,13 +87,14 @@ def _bytea_to_json(value: Value) -> Value:
 
 
 def _timestamptz_to_json(value: Value) -> Value:
-    return None if value is None else time_to_json(value)
+    return time_to_json(value) if isinstance(value, datetime) else value  # infinity is a text
 
 
 _OF_TYPE: dict[str, Callable[[Value], Value]] = {
     "BIGINT": _bigint_to_json,
     "NUMERIC": _numeric_to_json,
     "DOUBLE PRECISION": _double_to_json,
+    "REAL": _double_to_json,
     "BYTEA": _bytea_to_json,
     "TIMESTAMPTZ": _timestamptz_to_json,
 }

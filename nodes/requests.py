@@ -1,11 +1,14 @@
 """Defines the requests and replies that Django, the client and the nodes share.
 
-A value is an int, float, str, bool, bytes, aware datetime or None (docs/sql.md). A row lists values in column order.
+A value is an int, float, str, bool, bytes, aware datetime or None. Arrays and JSON also use lists and dicts of values
+(docs/client.md). A row lists values in column order.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import datetime
+from itertools import chain
 from types import NoneType
 from typing import Any
 
@@ -15,11 +18,36 @@ Value = Any
 Params = list[Value] | dict[str, Value]
 
 VALUES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
-"""A parameter has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
+"""A single value has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
 
+MOST_DEPTH = 100  # of lists and dicts in a value
+IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
 MOST_STALENESS_MS = 3_600_000
+PAGE_ROWS, MOST_PAGE_ROWS = 5_000, 50_000
 
 ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED = "active", "undecided", "committed", "aborted", "expired"
+
+
+def are_values(values: Collection[Any]) -> bool:
+    """Returns whether these are values, or lists and dicts of them that are not nested too deep. It works level by
+    level, so that Python's own loops see only the lists and dicts."""
+    for _ in range(MOST_DEPTH + 1):
+        kinds = set(map(type, values))
+        if kinds <= VALUES or not kinds <= {*VALUES, list, dict}:
+            return kinds <= VALUES
+        dicts = [each for each in values if type(each) is dict]
+        if not set(map(type, chain.from_iterable(dicts))) <= {str}:
+            return False
+        values = list(chain(*[each for each in values if type(each) is list], *map(dict.values, dicts)))
+    return False
+
+
+class Page(msgspec.Struct, array_like=True, frozen=True):
+    """Asks for the part of a SELECT's result that about `rows` rows of its table give. `after` is the `next` of the
+    previous part, which must have been read at the same timestamp."""
+
+    rows: int
+    after: bytes = b""
 
 
 class Statement(msgspec.Struct, array_like=True):
@@ -27,7 +55,7 @@ class Statement(msgspec.Struct, array_like=True):
 
     With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `of_program` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
-    repeats under one key.
+    repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
     """
 
     sql: str
@@ -35,6 +63,8 @@ class Statement(msgspec.Struct, array_like=True):
     expect_rows: int = -1
     from_json: bool = False
     of_program: bool = False
+    in_pages: bool = False
+    page: Page | None = None
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -66,12 +96,14 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
 
 class Result(msgspec.Struct, array_like=True):
     """Holds one statement's result. `row_count` counts the rows that a SELECT returned or another statement changed.
-    For a statement `from_json`, `json` may hold the whole result instead of the other fields (nodes/json_values.py)."""
+    For a statement `from_json`, `json` may hold the whole result instead of the other fields (nodes/json_values.py).
+    If the statement has asked for a page, `next` is the cursor of the following one, or b"" after the last."""
 
     columns: list[Column] = []
     rows: list[list[Value]] = []
     row_count: int = 0
     json: bytes = b""
+    next: bytes = b""
 
 
 Results = Any
@@ -128,7 +160,8 @@ class Commits(msgspec.Struct, array_like=True):
 
 
 class TableColumn(msgspec.Struct, array_like=True, frozen=True):
-    """If `has_default`, a new row gets `default`, or its transaction's time if `default_is_now`."""
+    """`default_sql` is the expression of the default, and `default` its value if that is a constant. If
+    `default_is_now`, a new row gets its transaction's time."""
 
     name: str
     type: str
@@ -136,6 +169,7 @@ class TableColumn(msgspec.Struct, array_like=True, frozen=True):
     has_default: bool = False
     default: Value = None
     default_is_now: bool = False
+    default_sql: str = ""
 
 
 class Table(msgspec.Struct, array_like=True, frozen=True):

@@ -7,6 +7,7 @@ import msgspec
 from nodes import ids
 
 CANARY_TABLE = "txstore_canary"
+MAKE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"
 PLANNING, READING, EXECUTING, COMMITTING, IDLE = "planning", "reading", "executing", "committing", "idle in transaction"
 

@@ -104,8 +104,8 @@ def test_the_documented_limits_match_the_code() -> None:
         ("errors.md", r"of a result \(([\d,]+) on each shard"): sqlite_connection.RESULT_ROWS,
         ("errors.md", r"reads on one shard \(([\d,]+) MiB\)"): evaluated.MAX_BYTES >> 20,
         ("errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
-        ("sql.md", r"of a request together have at most ([\d,]+)"): gateway.MAX_TEXT,
-        ("sql.md", r"rows and ([\d,]+) MiB, on each shard"): sqlite_connection.RESULT_BYTES >> 20,
+        ("sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
+        ("sql.md", r"\| result \| ([\d,]+) MiB"): sqlite_connection.RESULT_BYTES >> 20,
     }
     for (page, pattern), bound in bounds.items():
         (told,) = re.findall(pattern, " ".join((DOCS / page).read_text().split()))

@@ -28,6 +28,7 @@ FLOORS = {
     "nodes.sql": 1,
     "nodes.storage": 2,
     "nodes.wire": 2,
+    "nodes.mirror": 2,
     "nodes.helpers": 3,
     "nodes.runtime": 3,
     "nodes.client": 3,
@@ -41,7 +42,7 @@ FLOORS = {
 }
 # The packages of a running node. Clients and Django reach it over the network only.
 NODE = ("nodes.runtime", "nodes.gateway", "nodes.replicas", "nodes.network", "nodes.reports")
-INSIDE = ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", *NODE)
+INSIDE = ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", "nodes.mirror", *NODE)
 # In each pair, the first package must never import the second, regardless of their floors.
 FORBIDDEN = [
     *(("nodes.client", package) for package in NODE),

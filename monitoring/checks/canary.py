@@ -19,14 +19,13 @@ from monitoring.checks.verdicts import FAIL, OK
 from nodes.client import Cluster
 from nodes.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
 from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement
-from nodes.workload import CANARY_TABLE
+from nodes.workload import CANARY_TABLE, MAKE_CANARY
 
 TABLE = CANARY_TABLE
 ROWS = 8
 BUDGET_S, STEP_S = 8.0, 3.0
 NO_TABLE, TABLE_EXISTS = "42P01", "42P07"
 
-MAKE = f"CREATE TABLE {TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 FILL = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"({id}, 0)" for id in range(1, ROWS + 1))
 MOVE = f"UPDATE {TABLE} SET turns = turns + $1 WHERE id = $2"
 LOOK = f"SELECT turns FROM {TABLE} WHERE id = $1"
@@ -91,7 +90,10 @@ class Canary:
 
     def _create_table(self) -> None:
         """Creates the table and its rows, unless another canary already has."""
-        for sql, error_kind, sqlstate in ((MAKE, StoreError, TABLE_EXISTS), (FILL, ConstraintViolation, "23505")):
+        for sql, error_kind, sqlstate in (
+            (MAKE_CANARY, StoreError, TABLE_EXISTS),
+            (FILL, ConstraintViolation, "23505"),
+        ):
             self._ends_at = time.monotonic() + BUDGET_S
             try:
                 self._submit([(sql, [], -1)])

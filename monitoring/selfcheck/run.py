@@ -19,6 +19,7 @@ from monitoring.selfcheck.checker import check
 from monitoring.selfcheck.checker.anomalies import Anomaly
 from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED
 from monitoring.selfcheck.checker.history import UNKNOWN as MAY_HAVE_HAPPENED
+from monitoring.selfcheck.constraints import ForeignKey, Unique
 from monitoring.selfcheck.scratch import Scratch
 from monitoring.selfcheck.session import Recorder, Session, WrongRequest
 from monitoring.selfcheck.workloads import (
@@ -34,7 +35,8 @@ from nodes.client import Cluster
 from nodes.errors import StoreError
 
 WORKLOADS: dict[str, type[Workload]] = {
-    workload.name: workload for workload in (ListAppend, Bank, Register, LongFork, CausalReverse, WriteSkew, Predicate)
+    workload.name: workload
+    for workload in (ListAppend, Bank, Register, LongFork, CausalReverse, WriteSkew, Predicate, Unique, ForeignKey)
 }
 OUTCOMES = (HAPPENED, DID_NOT_HAPPEN, MAY_HAVE_HAPPENED)
 LOOK_S, PAUSE_S, PROGRESS_EVERY_S = 30.0, 0.05, 0.5

@@ -30,6 +30,10 @@ FORMS = {
     "sets of one shard": "grp BIGINT, id BIGINT, value BIGINT NOT NULL, PRIMARY KEY (grp, id)",
     "accounts": "book BIGINT, id BIGINT, balance BIGINT NOT NULL CHECK (balance >= 0), PRIMARY KEY (book, id)",
     "ledger": "book BIGINT, id BIGINT, source BIGINT, target BIGINT, amount BIGINT, PRIMARY KEY (book, id)",
+    "claims": "id BIGINT PRIMARY KEY, grp BIGINT UNIQUE, value BIGINT NOT NULL",
+    "children": "id BIGINT PRIMARY KEY, grp BIGINT REFERENCES {run}parents, value BIGINT, UNIQUE (grp, id)",
+    "late children": "id BIGINT PRIMARY KEY, value BIGINT,"
+    " grp BIGINT REFERENCES {run}parents DEFERRABLE INITIALLY DEFERRED",
 }
 SPREAD = ("sets", "accounts", "ledger")  # sharded by the second key column, so that a group spans many shards
 SQL = {
@@ -67,12 +71,12 @@ class Scratch:
     def make(self, tables: dict[str, str]) -> None:
         """Creates tables, given as a mapping from name to a key of FORMS."""
         for table, form in tables.items():
-            spread = " SHARD BY (id)" if form in SPREAD else ""
+            columns, spread = FORMS[form].format(run=self.run), " SHARD BY (id)" if form in SPREAD else ""
             self._made.append(table)
-            patiently(self.cluster, f"CREATE TABLE IF NOT EXISTS {self.name(table)} ({FORMS[form]}){spread}")
+            patiently(self.cluster, f"CREATE TABLE IF NOT EXISTS {self.name(table)} ({columns}){spread}")
 
     def drop(self) -> None:
-        for table in self._made:
+        for table in reversed(self._made):
             patiently(self.cluster, f"DROP TABLE IF EXISTS {self.name(table)}")
 
     def drop_what_others_left(self) -> None:
@@ -83,7 +87,7 @@ class Scratch:
             if not table.name.startswith(PREFIX):
                 return
             if match and int(match[1], 16) < oldest:
-                patiently(self.cluster, f"DROP TABLE IF EXISTS {table.name}")
+                patiently(self.cluster, f"DROP TABLE IF EXISTS {table.name} CASCADE")
 
     # -- operations
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from datetime import datetime, timedelta
+from uuid import UUID
 
 from nodes import ids
 from nodes.client.surroundings import Address
@@ -26,6 +27,16 @@ def checked_id(id: str, allows_key: bool = True) -> str:
     except ValueError as error:
         raise NotFound(f"no such transaction: {error}") from error
     return id
+
+
+def key(key: str | UUID) -> str:
+    """Returns an idempotency key as text, or "" for none. Raises BadRequest unless it is a UUID."""
+    try:
+        if key:
+            ids.key_of(str(key))
+    except ValueError as error:
+        raise BadRequest(f"{error}; nothing was asked") from error
+    return str(key)
 
 
 def past(as_of: Past) -> str:

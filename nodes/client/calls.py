@@ -2,7 +2,8 @@
 
 `nodes.client.aio.Cluster` is this class, and `nodes.client.Cluster` wraps each method as a blocking one. Every call
 returns within its timeout or raises an error of `nodes.errors`, whose `info.outcome` says whether it happened. The work
-is done in `submission` (one-shot requests), `session` (interactive transactions), `questions` and `pool`.
+is done in `submission` (one-shot requests), `session` (interactive transactions), `questions` and `pool`. The
+calls for many rows are in `bulk`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from nodes import ids
 from nodes.client import arguments
 from nodes.client.arguments import Age, Past
 from nodes.client.asker import Asker
+from nodes.client.bulk.calls import BulkCalls
 from nodes.client.exchange import Answer
 from nodes.client.pool import Limits, Pool
 from nodes.client.questions import Question, ask, ask_fate
@@ -55,7 +57,7 @@ TABLES_PER_PAGE = 500
 T = TypeVar("T")
 
 
-class Calls:
+class Calls(BulkCalls):
     """Talks to one cluster. `timeout` is the default for each call, in seconds."""
 
     _surroundings: type[Surroundings]  # the default, which the blocking and the asyncio subclass each set
@@ -345,14 +347,9 @@ class Calls:
         staleness_ms: int = 0,
         session_token: int | str = 0,
     ) -> Request:
-        if key:
-            try:
-                ids.key_of(str(key))
-            except ValueError as error:
-                raise BadRequest(f"{error}; nothing was asked") from error
-        timeout_ms = round(self._seconds(timeout) * 1000)
+        key, timeout_ms = arguments.key(key), round(self._seconds(timeout) * 1000)
         return Request(
-            statements, timeout_ms, None, str(key), arguments.past(as_of), staleness_ms, arguments.token(session_token)
+            statements, timeout_ms, None, key, arguments.past(as_of), staleness_ms, arguments.token(session_token)
         )
 
     def _seconds(self, timeout: float | None) -> float:

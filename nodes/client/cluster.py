@@ -6,17 +6,20 @@ here. Methods that hand out an interactive transaction are wrapped by hand, so t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import wraps
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from nodes.client.arguments import Past
 from nodes.client.calls import Calls
 from nodes.client.session import Interactive
+from nodes.client.statements import Params
 from nodes.client.surroundings import Surroundings
 from nodes.client.threads import Threads, run
 from nodes.client.transaction import Transaction
+from nodes.requests import PAGE_ROWS, Value
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -93,11 +96,23 @@ class Cluster:
 
         return run(self._calls.run(work, timeout=timeout))
 
+    def stream(
+        self, sql: str, params: Params = (), page_rows: int = PAGE_ROWS, timeout: float | None = None, as_of: Past = ""
+    ) -> Iterator[list[Value]]:
+        """See `Calls.stream`."""
+        page = None
+        while page is None or page.next:
+            page = self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of)
+            yield from page
+
     close = _blocking(Calls.close)
     submit = _blocking(Calls.submit)
     execute = _blocking(Calls.execute)
     execute_many = _blocking(Calls.execute_many)
     query = _blocking(Calls.query)
+    page = _blocking(Calls.page)
+    load = _blocking(Calls.load)
+    unload = _blocking(Calls.unload)
     fate = _blocking(Calls.fate)
     fence = _blocking(Calls.fence)
     status = _blocking(Calls.status)

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, overload
 
 from nodes.errors import BadRequest
-from nodes.requests import VALUES, Result, Statement, Value
+from nodes.requests import VALUES, Result, Statement, Value, are_values
 from nodes.wire.codec import Codec
 from nodes.wire.frames import FrameError
 
@@ -20,12 +20,14 @@ _codec: Codec[Any] = Codec(Any)
 
 class Rows(Sequence[list[Value]]):
     """Holds the rows of a query, each a list of values in the order of `columns`. `session_token` comes from the reply.
-    Inside an interactive transaction it is 0, because only the commit returns a token."""
+    Inside an interactive transaction it is 0, because only the commit returns a token. `next` is the cursor of the
+    following page, if these rows are a page and not the last."""
 
-    def __init__(self, result: Result, session_token: int = 0) -> None:
+    def __init__(self, result: Result, session_token: int = 0, next: str = "") -> None:
         self.columns = [column.name for column in result.columns]
         self.result = result
         self.session_token = session_token
+        self.next = next
 
     def __iter__(self) -> Iterator[list[Value]]:
         return iter(self.result.rows)
@@ -96,7 +98,7 @@ def _check_values(values: Collection[Any], names: Iterable[Any]) -> None:
 def _becomes_value(value: object) -> bool:
     """Checks the type that the node would receive. A UUID, a date or a Decimal arrives as text."""
     try:
-        return type(_codec.decode(_codec.encode(value))) in VALUES
+        return are_values([_codec.decode(_codec.encode(value))])
     except (TypeError, ValueError, OverflowError, RecursionError, FrameError):
         return False
 

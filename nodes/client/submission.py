@@ -37,11 +37,11 @@ from nodes.errors import (
     StoreError,
     Unavailable,
 )
-from nodes.requests import COMMITTED, Reply, Request
+from nodes.requests import COMMITTED, IN_PAGES, Reply, Request
 from nodes.wire.protocol import Call, Done, Failed
 
 RESERVE_S = 1.0
-_FOR = re.compile(r"\bfor\b", re.IGNORECASE)  # may be FOR UPDATE; only the node can decide that
+_FOR = re.compile(r"\b(for|nextval|setval)\b", re.IGNORECASE)  # only the node can decide whether these write
 RESERVE_SHARE = 0.2
 LEAST_ATTEMPT_S = 0.25
 
@@ -68,6 +68,10 @@ class Submission:
                 return await self._attempt()
             except StoreError as error:
                 self._age = self._age or str(error.info.detail.get("age", ""))
+                if error.info.detail.get(IN_PAGES) and not self._request.statements[0].in_pages:
+                    statements = [replace(each, in_pages=True) for each in self._request.statements]
+                    self._request = replace(self._request, statements=statements)
+                    continue
                 left = self._begin_by.left() - LEAST_ATTEMPT_S
                 if not may_retry(error, left) or not await pauses.pause(left):
                     return await self._ended(error)
@@ -155,7 +159,7 @@ class Submission:
 
 def may_retry(error: StoreError, left: float) -> bool:
     """Returns whether the attempt certainly did not happen and a retry could succeed in `left` seconds. After a lock
-    timeout, more time must be left than the attempt waited. That can occur because a node waits at most a minute."""
+    timeout, more time must be left than the attempt waited."""
     conflict, least = error.info.conflict, 0.0
     if conflict is not None and conflict.cause == TIME_UP:
         least = max(conflict.waited_ms / 1000, RESERVE_S)

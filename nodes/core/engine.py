@@ -57,6 +57,16 @@ class Marks(msgspec.Struct, array_like=True, frozen=True):
     largest_ts: int = 0
 
 
+class Spilled:
+    """A transaction has `count` spills that are neither committed nor undone. They change only these `tables`."""
+
+    __slots__ = ("count", "tables")
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self.tables: set[int] = set()
+
+
 class Copy(Protocol):
     """Gives access to the bytes of a consistent copy of a store. Later commits do not change them."""
 
@@ -205,6 +215,9 @@ class Evaluator(Protocol):
     def dropped_since(self, ts: int) -> list[TableDef]:
         """Returns the tables that existed at `ts` and were dropped later, unless the horizon has passed the drop."""
 
+    def defined_at(self, table: int) -> int:
+        """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
+
 
 class Engine(Store, Evaluator, Protocol):
     """Stores the state of a shard."""
@@ -237,6 +250,18 @@ class Engine(Store, Evaluator, Protocol):
     @property
     def marks(self) -> Marks: ...
     def set_marks(self, marks: Marks) -> None: ...
+
+    # -- spills of large transactions
+    def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
+        """Installs images of one table. Evaluations see them, but snapshots do not until `reveal`."""
+
+    def unspill(self, txn: bytes, number: int) -> None:
+        """Undoes the transaction's newest spill."""
+
+    def reveal(self, txn: bytes, commit_ts: int) -> None:
+        """Shows the transaction's spills to all snapshots from `commit_ts` on."""
+
+    def spilled(self) -> dict[bytes, Spilled]: ...
 
     # -- forget
     def forget(self, most: int) -> bool:

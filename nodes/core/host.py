@@ -39,6 +39,10 @@ class Host(Protocol):
     @property
     def leader(self) -> int: ...
 
+    @property
+    def is_upgraded(self) -> bool:
+        """Returns whether every node understands the formats that are new in this version. It then stays true."""
+
     def propose(self, data: bytes) -> bool:
         """Appends an entry in the served epoch. Returns False if this replica no longer leads in that epoch."""
 

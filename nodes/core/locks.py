@@ -16,6 +16,8 @@ from collections.abc import Iterable
 
 Node = tuple[int, bytes]
 
+OLDEST = bytes(8)  # nobody wounds a transaction of this age
+
 IS, IX, S, SIX, X = range(5)
 MODES = {"IS": IS, "IX": IX, "S": S, "SIX": SIX, "X": X}
 NAMES = ("IS", "IX", "S", "SIX", "X")
@@ -73,14 +75,13 @@ class LockTable:
 
     def release(self, txn: bytes) -> list[bytes]:
         """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, oldest first."""
-        touched = list(self._drop_waiter(txn))
-        for node in self._held.pop(txn, ()):
-            holders = self._holders[node]
-            del holders[txn]
-            if not holders:
-                del self._holders[node]
-            touched.append(node)
-        self._ages.pop(txn, None)
+        return self._grant_waiters(self._drop(txn))
+
+    def keep_only(self, txn: bytes, nodes: Iterable[Node]) -> list[bytes]:
+        """Works like `release`, but keeps the locks on `nodes`. Everybody waits for those, whatever their age."""
+        kept = Waiter(txn, OLDEST, [(node, self._held[txn][node]) for node in nodes])
+        touched = self._drop(txn)
+        self._grant(kept)
         return self._grant_waiters(touched)
 
     def grow_older(self, txn: bytes, age: bytes) -> list[bytes]:
@@ -208,6 +209,18 @@ class LockTable:
                 self._holders[node] = {txn: target}
             else:
                 holders[txn] = target
+
+    def _drop(self, txn: bytes) -> list[Node]:
+        """Drops the locks and the request of `txn`, and returns their nodes."""
+        touched = list(self._drop_waiter(txn))
+        for node in self._held.pop(txn, ()):
+            holders = self._holders[node]
+            del holders[txn]
+            if not holders:
+                del self._holders[node]
+            touched.append(node)
+        self._ages.pop(txn, None)
+        return touched
 
     def _drop_waiter(self, txn: bytes) -> list[Node]:
         waiter = self._waiters.pop(txn, None)

@@ -6,7 +6,6 @@ Each kind runs on an `Evaluator`: a view of the store's file in a helper process
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 import msgspec
@@ -14,11 +13,7 @@ import msgspec
 from nodes.core.engine import Evaluation, Evaluator
 from nodes.core.txn.evaluated import bytes_of, over_reply
 from nodes.errors import StoreError, Unavailable
-from nodes.requests import Statement
-from nodes.sql.bound import Prepared
-from nodes.sql.plan import PastCatalog, PlanCache
-from nodes.sql.prepare import prepare
-from nodes.sql.schema import Fragment, Image, ShardRows, TableDef
+from nodes.sql.schema import Fragment, Image, ShardRows
 
 Then = Callable[[Any, StoreError | None], None]
 """This callback receives the answer or an error."""
@@ -74,37 +69,3 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
 
     def run(self, evaluator: Evaluator) -> Evaluation:
         return evaluator.evaluate(self.fragments, self.earlier)
-
-
-class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
-    """Plans a request's statements and binds their parameters, using the catalog in the store of `s0`. A nonzero `past`
-    selects the tables that existed at that timestamp."""
-
-    answer: ClassVar[Any] = Prepared
-
-    statements: list[Statement]
-    shards: int
-    now_us: int
-    past: int = 0
-
-    def run(self, evaluator: Evaluator) -> Prepared:
-        catalog = _Tables(evaluator)
-        if self.past:
-            then = PastCatalog(catalog, evaluator.dropped_since(self.past))
-            return prepare(self.statements, PlanCache(), then, self.shards, self.now_us)
-        plans = PlanCache() if evaluator.path is None else _plans.setdefault(evaluator.path, PlanCache())
-        return prepare(self.statements, plans, catalog, self.shards, self.now_us)
-
-
-_plans: dict[Path, PlanCache] = {}  # this process has one cache for each catalog file
-
-
-class _Tables:
-    """Presents the current tables in a store of `s0` as a `Catalog`."""
-
-    def __init__(self, evaluator: Evaluator) -> None:
-        self.version = evaluator.catalog_version
-        self._evaluator = evaluator
-
-    def table(self, name: str) -> TableDef | None:
-        return next((table for table in self._evaluator.tables() if table.name == name), None)

@@ -34,6 +34,7 @@ class AsOf:
     ts: int = 0
     ago_ms: int = 0
     session_token: int = 0
+    is_recent: bool = False  # the same request has just drawn `ts`, so no replica has closed it yet
 
     def comes_soon(self, newest: int) -> bool:
         """Returns whether `ts` is in the future, but close enough to wait for."""

@@ -17,6 +17,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.ages import DATED_AFTER_TICKS, dated, is_dated
 from nodes.core.txn.attempt import Aborted, Attempt, Unknown, Unsent
 from nodes.core.txn.messages import TOO_LATE, Decided, Finished, NotHome, Refused, Voted, Wound
+from nodes.core.txn.session import Session
 from nodes.errors import OutcomeUnknown, StoreError, Unavailable
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.refusals import UNANSWERED, cause_of, error_of
@@ -38,6 +39,7 @@ class Attempts:
 
     def __init__(self, surroundings: Surroundings, catalog: Catalog, deadlines: Deadlines) -> None:
         self.running: dict[bytes, Attempt] = {}
+        self.stepping: dict[bytes, Session] = {}  # attempts that run their steps before the commit (locked.py)
         self.ends: dict[bytes, tuple[str, str]] = {}  # state and reason, oldest first
         self.heard = 0
         self._around = surroundings
@@ -132,6 +134,8 @@ class Attempts:
     def tick(self) -> None:
         for attempt in list(self.running.values()):
             attempt.tick()
+        for session in list(self.stepping.values()):
+            session.tick()
         begun_by = self._around.now - DATED_AFTER_TICKS
         due = [each for each in self.running.values() if not is_dated(each.age) and each.begun_at <= begun_by]
         if due and not self._is_dating:

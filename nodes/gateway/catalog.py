@@ -6,11 +6,10 @@ The catalog version is that of the newest DDL. A shard refuses a statement that 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from nodes.core.engine import Engine
-from nodes.sql.plan import SYSTEM_TABLES
-from nodes.sql.schema import TableDef
+from nodes.sql.schema import CATALOG_TABLE, TABLE, TableDef
 
 
 class Catalog:
@@ -19,6 +18,7 @@ class Catalog:
     def __init__(self) -> None:
         self._engine: Engine | None = None
         self._users: tuple[int, dict[str, TableDef]] = (-1, {})
+        self._builders: tuple[int, list[str]] = (-1, [])
         self._waiting: list[tuple[int, Callable[[], None]]] = []
         self.version = 0
 
@@ -58,10 +58,20 @@ class Catalog:
         return [] if self._engine is None else self._engine.dropped_since(ts)
 
     @property
+    def builders(self) -> list[str]:
+        """Returns the marks of the requests that have staged entries (nodes/sql/ddl/planner.py)."""
+        if self._engine is not None and self._builders[0] != self.version:
+            self._builders = (self.version, sorted({each.builder for each in self._engine.tables() if each.builder}))
+        return self._builders[1]
+
+    def has_changed(self, tables: Iterable[int], ts: int) -> bool:
+        """Returns whether one of the entries with these ids has got a new version after `ts`."""
+        return self._engine is not None and any(self._engine.defined_at(table) > ts for table in tables)
+
+    @property
     def users(self) -> dict[str, TableDef]:
         """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
         if self._engine is not None and self._users[0] != self.version:
-            own = {table.id for table in SYSTEM_TABLES}
-            tables = [table for table in self._engine.tables() if table.id not in own]
+            tables = [t for t in self._engine.tables() if t.kind == TABLE and not t.builder and t.id != CATALOG_TABLE]
             self._users = (self.version, {table.name: table for table in sorted(tables, key=lambda table: table.name)})
         return self._users[1]

@@ -14,6 +14,7 @@ from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.txn.attempt import GONE
 from nodes.core.txn.messages import Deciding, Held, InDoubt, Refused
+from nodes.core.txn.session import Session
 from nodes.errors import BadRequest, StoreError, TooLarge, TooManyRequests, TransactionAborted, Unavailable, fault
 from nodes.gateway.attempts import HANDLERS, Attempts
 from nodes.gateway.catalog import Catalog
@@ -21,6 +22,8 @@ from nodes.gateway.inquiries import ANSWERS, Inquiries
 from nodes.gateway.one_shot import OneShot
 from nodes.gateway.questions import MAX_TIMEOUT_MS
 from nodes.gateway.reads import Reads
+from nodes.gateway.schema_changes import Sweeper
+from nodes.gateway.sequences import Sequences
 from nodes.gateway.sessions import Sessions
 from nodes.gateway.statements import Statements
 from nodes.gateway.surroundings import Surroundings
@@ -29,7 +32,7 @@ from nodes.requests import ACTIVE, MOST_STALENESS_MS, UNDECIDED, Reply, Request
 from nodes.runtime.messages import AskGateway, GatewayTells, LockWaited, Relay, Relayed
 
 MAX_STATEMENTS = 1_000
-MAX_TEXT = 200_000  # characters of different statements; planning them takes half a second
+MAX_TEXT = 1_000_000  # characters of different statements
 MAX_LIVE = 4_096
 LIVE_OF_ONE_USER = 256  # user 0, a program that holds the cluster secret, has no limit of its own
 
@@ -49,13 +52,15 @@ class Gateway:
         self.statements = Statements(surroundings, catalog, self.inquiries, self._deadlines)
         self.statistics = self.statements.statistics
         self.reads = Reads(surroundings, self._number, lambda: attempts.heard, attempts.hear)
-        self.sessions = Sessions(surroundings, attempts, self.statements, self.admit)
+        self.sequences = Sequences(surroundings, attempts, self._deadlines)
+        self.sessions = Sessions(self)
+        self._sweeper = Sweeper(self, catalog)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),
             **dict.fromkeys(ANSWERS, self.inquiries.receive),
             **self.reads.handlers,
             Refused: self._on_refused,
-            Held: self.sessions.on_held,
+            Held: self._on_held,
             Relay: lambda sender, message: self.sessions.relays.on_relay(message),
             Relayed: lambda sender, message: self.sessions.relays.on_relayed(message),
             LockWaited: lambda sender, message: self.statistics.waited(message),
@@ -138,17 +143,27 @@ class Gateway:
         self.inquiries.tick()
         self.sessions.tick()
         self._deadlines.tick()
+        self._sweeper.tick()
         self.statistics.tick(self.surroundings.now)
 
     def _on_refused(self, sender: int, message: Refused) -> None:
         self.attempts.receive(sender, message)
-        self.sessions.on_refused(sender, message)
+        if (session := self._session_of(message.txn)) is not None:
+            session.on_refused(sender, message)
+
+    def _on_held(self, sender: int, message: Held) -> None:
+        if (session := self._session_of(message.txn)) is not None:
+            session.on_held(sender, message)
+
+    def _session_of(self, txn: bytes) -> Session | None:
+        open_ = self.sessions.open.get(txn)
+        return self.attempts.stepping.get(txn) if open_ is None else open_.session
 
     def _on_in_doubt(self, sender: int, message: InDoubt) -> None:
         if message.txn in self.attempts.running:
             self.attempts.running[message.txn].on_in_doubt(message)
-        elif message.txn in self.sessions.open:
-            self.sessions.open[message.txn].session.on_in_doubt(message)
+        elif (session := self._session_of(message.txn)) is not None:
+            session.on_in_doubt(message)
         else:
             self.surroundings.send(message.node, message.shard, Deciding(message.txn, message.shard, False))
 
@@ -163,7 +178,7 @@ class Gateway:
         here = ids.node_name(self.surroundings.node)
         if (says := self.sessions.state_of(txn)) is not None:
             return says
-        if txn in self.attempts.running:
+        if txn in self.attempts.running or txn in self.attempts.stepping:
             return GatewayTells(0, ACTIVE, f"it is under way at {here}")
         if txn in self.attempts.ends:
             return GatewayTells(0, *self.attempts.ends[txn])

@@ -1,7 +1,8 @@
 """Runs a one-shot request from its arrival to its reply (docs/architecture/7-node.md). Start reading at `run`.
 
     plan ─┬─ read one snapshot ── merge the rows ───────────────────────────┬─ reply
-          └─ attempt: ask the shards ── merge and check the rows ── decide ─┘
+          ├─ attempt: ask the shards ── merge and check the rows ── decide ─┤
+          └─ attempt in steps, for gathered statements (locked.py) ─ decide ─┘
 
 *Invariants*:
 - A retry takes a new id and keeps its age. It begins only when the last attempt certainly did not happen.
@@ -14,27 +15,36 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace as replace_fields
 
 from nodes import ids
 from nodes.core.txn import ages
 from nodes.core.txn.attempt import Aborted, Attempt, Committed, Taken, Unknown, Unsent
 from nodes.core.txn.messages import ENDED, FAILED, STALE, TOO_LATE, WOUNDED, KeyBinding, KeyKnown, KeyRecord, Refused
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, SnapshotTooOld, StoreError, Unavailable
+from nodes.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, SnapshotTooOld, StoreError, TooLarge, Unavailable
+from nodes.gateway.access import Snapshot, Steps
 from nodes.gateway.as_of import AsOf, parse
 from nodes.gateway.attempts import HOME
+from nodes.gateway.execution import Execution, in_pages, needs_pages
 from nodes.gateway.follower_reads import Wanted
 from nodes.gateway.keyed import Keyed, keyed
+from nodes.gateway.locked import Work, attempt_in_steps
 from nodes.gateway.questions import deadline_after
 from nodes.gateway.refusals import KEY_TAKEN, is_fenced
+from nodes.gateway.schema_changes import SchemaChanger
 from nodes.gateway.statements import Rows, StalePlan, parts_of
 from nodes.gateway.tasks import Future, Task
 from nodes.reports import activity
 from nodes.reports.trace import Record
-from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results
+from nodes.requests import ABORTED, COMMITTED, IN_PAGES, UNDECIDED, Reply, Request, Result, Results
 from nodes.runtime.messages import CHANGED_NOTHING
 from nodes.sql.bound import Bound
-from nodes.workload import CANARY_TABLE
+from nodes.sql.schema import Fragment
+from nodes.sql.text import DDL
+from nodes.workload import CANARY_TABLE, MAKE_CANARY
 
 if TYPE_CHECKING:
     from nodes.gateway.gateway import Gateway
@@ -104,10 +114,18 @@ class OneShot:
             self.bounds = await statements.plan(self.request.statements, now_us, self.user, self._deadline, past)
             try:
                 if self._needs_locks():
-                    return await self._write()
-                return await self._read()
+                    return await self._write(now_us)
+                return await self._read(past)
             except StalePlan as stale:
                 version = stale.version
+            except TooLarge as error:
+                if not needs_pages(error, self.request.statements, self.bounds):
+                    raise
+                if self._on_named is not None:  # the client makes the next attempt
+                    error.info.detail = {**error.info.detail, IN_PAGES: True}
+                    raise
+                self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
+                continue
             await statements.catch_up(version, self._deadline)
 
     def _needs_locks(self) -> bool:
@@ -128,13 +146,34 @@ class OneShot:
 
     # -- reading
 
-    async def _read(self) -> Reply:
+    async def _read(self, past: int) -> Reply:
         request, gateway, self.kind = self.request, self._gateway, "read"
-        wanted = Wanted(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
-        ts, rows = await gateway.reads.read(parts_of(self.bounds), self._deadline, self._as_of, wanted, self.user)
+        is_stale = request.max_staleness_ms and not past
+        wanted = Wanted(request.max_staleness_ms, request.session_token) if is_stale else None
+        snapshot = Snapshot(gateway.reads, self.user, self._as_of, wanted)
+        results: Results | None = None
+        try:
+            results = await Execution(gateway, snapshot, self.user, self._deadline, past).run(self.bounds)
+        except StoreError as error:
+            if past or error.info.retryable or not self._is_planned_after(snapshot.ts):
+                raise
+        if results is None or (not past and self._is_planned_after(snapshot.ts)):
+            return await self._read_past(snapshot.ts)
         self._around.counts.add(activity.READ)
-        results = await gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
-        return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(rows), results=results, ts=ts)
+        ts = snapshot.ts or max(gateway.attempts.heard, request.session_token)
+        return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
+
+    def _is_planned_after(self, ts: int) -> bool:
+        """Returns whether the plans may rely on names or constraints that did not hold at the snapshot."""
+        is_old = ts > 0 and (self._as_of is not None or self.request.max_staleness_ms > 0)
+        return is_old and self._gateway.catalog.has_changed([id for each in self.bounds for id in each.relies_on], ts)
+
+    async def _read_past(self, past: int) -> Reply:
+        """Reads at that timestamp, with the tables of that time."""
+        self._as_of = AsOf(ts=past)
+        reply = await self._execute(past)
+        assert isinstance(reply, Reply), "a read of the past has no key"
+        return reply
 
     async def _read_dropped_tables(self, as_of: AsOf, failure: StoreError) -> Reply:
         """A read of the past failed with today's tables. Tries the tables that had those names at that time."""
@@ -145,12 +184,9 @@ class OneShot:
             past = as_of.at(attempts.heard)
         except BadRequest:
             raise failure from None
-        self._as_of = replace(as_of, ts=past)
         if catalog.dropped_since(past):
             try:
-                reply = await self._execute(past)
-                assert isinstance(reply, Reply), "a read of the past has no key"
-                return reply
+                return await self._read_past(past)
             except StoreError as error:
                 failure = error
         if failure.info.sqlstate == UNDEFINED_TABLE and past < catalog.kept_from:
@@ -160,12 +196,10 @@ class OneShot:
 
     # -- writing
 
-    async def _write(self) -> Reply | KeyRecord:
+    async def _write(self, now_us: int) -> Reply | KeyRecord:
         """Makes attempts until one ends for good. Returns the key's record if an earlier request has the key."""
-        if not self._gateway.attempts.has_recent_timestamp():
-            await self._gateway.attempts.draw(self._deadline)
         while True:
-            end = await self._attempt()
+            end = await (self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us))
             if isinstance(end, Committed):
                 return await self._reply(end)
             if isinstance(end, Taken):
@@ -176,40 +210,80 @@ class OneShot:
                 raise StalePlan(end.refusal.version)
             await self._date(self._deadline)
 
-    async def _attempt(self) -> End:
-        """Runs the commit protocol once, under a new id (nodes/core/txn/attempt.py)."""
-        if self._cancelled is not None:
-            raise self._cancelled
-        attempts, around, parts = self._gateway.attempts, self._around, parts_of(self.bounds)
+    async def _run_statements(self, now_us: int) -> End:
+        if all(bound.is_direct for bound in self.bounds):
+            return await self._attempt(parts_of(self.bounds), None)
+
+        async def work(steps: Steps) -> None:
+            execution = Execution(self._gateway, steps, self.user, self._deadline)
+            planned = partial(self._on_planned, steps.session.txn)
+            results = await execution.in_steps(self.request.statements, now_us, planned, self.bounds)
+            await execution.check_deferred()
+            self._results = results
+
+        return await self._attempt({}, work)
+
+    def _on_planned(self, txn: bytes, bounds: list[Bound]) -> None:
+        if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
+            self.bounds = self._gateway.statistics.current[txn] = bounds
+
+    async def _change_schema(self, now_us: int) -> End:
+        changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
+        change = await changer.plan()
+        if not change.stages and not change.passes:
+            end = await self._attempt(change.commit.parts, None)
+        else:
+            end = await self._attempt({}, partial(changer.run, change))
+        if isinstance(end, Committed):
+            await changer.wait_until_known()
+        else:
+            changer.clean_up()
+        return end
+
+    async def _attempt(self, parts: dict[str, list[Fragment]], work: Work | None) -> End:
+        """Runs the commit protocol once, under a new id (nodes/core/txn/attempt.py). The attempt sends `parts` to the
+        shards, or else lets `work` run its steps first."""
+        attempts, around = self._gateway.attempts, self._around
+        if not attempts.has_recent_timestamp() or (work is not None and not (self._age and ages.is_dated(self._age))):
+            await attempts.draw(self._deadline)
         home, deadline = next(iter(parts)) if len(parts) == 1 else HOME, self._deadline
         if self._keyed is not None:
             home = ids.key_home(self._keyed.key, around.coordinators)
             deadline = around.now + int((deadline - around.now) * KEYED_SHARE)
-        self._txn = txn = attempts.mint(home, self.user)
-        self.id, self._results = ids.to_text(txn), None
-        self._age = self._age or ages.undated(txn)
-        if self._on_named is not None:
-            self._on_named(self.id)
-        number = 1 if self._record is None else self._record.attempt + 1
-        self._record = record = around.trace.begin(
-            txn,
-            number,
-            list(parts),
-            self.request.statements,
-            self._record,
-            is_canary=self.bounds[0].kept == CANARY_TABLE,
-        )
-        record.add_locks(self.bounds)
-        self._gateway.statistics.current[txn] = self.bounds
-        ended: Future[End] = Future()
-        attempts.begin(Attempt(txn, self._age, parts, deadline, around, accept=self._on_votes, then=ended.resolve))
-        end = await ended
+        record = self._begin(home, list(parts))
+        txn = record.txn
+        if work is None:
+            record.add_locks(parts)
+            ended: Future[End] = Future()
+            attempts.begin(Attempt(txn, self._age, parts, deadline, around, accept=self._on_votes, then=ended.resolve))
+            end = await ended
+            self._age = attempts.running.pop(txn).age
+        else:
+            self._age = self._age if ages.is_dated(self._age) else ages.dated(attempts.heard, txn)
+            end = await attempt_in_steps(self._gateway, txn, self._age, home, record, deadline, work, self._on_votes)
         del self._gateway.statistics.current[txn]
-        self._age = attempts.running.pop(txn).age
         if self._checking is not None and not isinstance(end, Committed):
             self._checking.cancel(Unavailable("the attempt has ended"))  # its rows must not reach the next attempt
         self._note(record, end)
         return end
+
+    def _begin(self, home: str, shards: list[str]) -> Record:
+        """Mints the id of an attempt, and tells it to the client."""
+        if self._cancelled is not None:
+            raise self._cancelled
+        self._txn = txn = self._gateway.attempts.mint(home, self.user)
+        self.id = ids.to_text(txn)
+        self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == DDL else None
+        self._age = self._age or ages.undated(txn)
+        if self._on_named is not None:
+            self._on_named(self.id)
+        number = 1 if self._record is None else self._record.attempt + 1
+        is_canary = self.bounds[0].kept == CANARY_TABLE or self.request.statements[0].sql == MAKE_CANARY
+        self._record = self._around.trace.begin(
+            txn, number, shards, self.request.statements, self._record, is_canary=is_canary
+        )
+        self._gateway.statistics.current[txn] = self.bounds
+        return self._record
 
     def _on_votes(self, rows: Rows, then: Callable[[Any], None]) -> None:
         self._checking = Task(self._check(rows), then)
@@ -219,10 +293,11 @@ class OneShot:
         if outdated := self._gateway.attempts.refuse_outdated(self._txn):
             return outdated
         try:
-            self._results = results = await self._gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
+            if self._results is None:
+                self._results = await self._gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
         except StoreError as error:
             return Refused(self._txn, HOME, FAILED, error=error.info)
-        return None if self._keyed is None else self._keyed.binding(sorted(rows), results)
+        return None if self._keyed is None else self._keyed.binding(sorted(rows), self._results)
 
     def _note(self, record: Record, end: End) -> None:
         """Records the end of an attempt for its trace, its fate and the counters."""

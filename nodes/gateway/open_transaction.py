@@ -7,16 +7,17 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from nodes import ids
-from nodes.core.txn.attempt import Aborted, Attempt, Committed, Last, Unknown, Unsent
+from nodes.core.txn.attempt import Aborted, Attempt, Committed, Unknown, Unsent
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.messages import Held
-from nodes.core.txn.session import OVER, Rows, Session
+from nodes.core.txn.session import OVER, Session
 from nodes.errors import DID_NOT_HAPPEN, BadRequest, NotSupported, StoreError, TransactionAborted
+from nodes.gateway.access import Steps
 from nodes.gateway.attempts import HOME
+from nodes.gateway.execution import Execution
+from nodes.gateway.locked import last_steps
 from nodes.gateway.questions import deadline_after
 from nodes.gateway.refusals import IDLE, ROLLED_BACK
-from nodes.gateway.statements import parts_of
-from nodes.gateway.tasks import Future, Task
+from nodes.gateway.tasks import Task
 from nodes.reports import activity
 from nodes.reports.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results, Statement
@@ -41,6 +42,7 @@ class OpenTransaction:
         self.txn, self.id, self.age, self.user = txn, ids.to_text(txn), age, ids.owner_of(txn)
         self.session = Session(txn, age, HOME, around, on_lost=lambda refusal: self._on_outcome(Aborted(refusal)))
         self.record = around.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
+        self._steps = Steps(self.session, self.record)
         self.begun_at = self.used_at = around.now
         self.last: list[Statement] = []  # the beginning of its current or last statements
         self.seq, self.verb = 0, RUN
@@ -80,13 +82,15 @@ class OpenTransaction:
     def _do(self, message: Within, deadline: int) -> None:
         if message.verb == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
-            self._sessions.admit(Request(message.statements, message.timeout_ms))
+            self._sessions.gateway.admit(Request(message.statements, message.timeout_ms))
             self.record.add_statements(message.statements)
             self.last = [Statement(each.sql[:STATEMENT_CHARACTERS]) for each in message.statements[:STATEMENTS_KEPT]]
             on_ran = partial(self._on_ran, self._around.world.clock_us())
-            self._task = Task(self._run(message.statements, deadline), on_ran)
+            self._task = Task(
+                self._execution(deadline).in_steps(message.statements, self._now_us, self._on_planned), on_ran
+            )
         elif message.verb == COMMIT:
-            self._commit(deadline)
+            self._check_and_commit(deadline)
         elif message.verb == ROLLBACK:
             self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, answer=[])
         elif message.verb == SAVE:
@@ -113,32 +117,16 @@ class OpenTransaction:
 
     # -- statements
 
-    async def _run(self, texts: list[Statement], deadline: int) -> Results:
-        """Plans and runs the statements, and does so again if a table has changed in between."""
-        statements = self._sessions.statements
-        while True:
-            bounds = await statements.plan(texts, self._now_us, self.user, deadline)
-            _refuse_catalog_locks(bounds)
-            self.record.add_locks(bounds)
-            statements.statistics.current[self.txn] = bounds
-            rows, refusal = await self._ask_shards(bounds, deadline)
-            if refusal is None:
-                return await statements.merge(bounds, rows, self.user, deadline)
-            if refusal.version < 0 and refusal.error is not None:
-                raise StoreError.of(refusal.error)
-            await statements.catch_up(refusal.version, deadline)
+    def _execution(self, deadline: int) -> Execution:
+        return Execution(self._sessions.gateway, self._steps, self.user, deadline)
 
-    def _ask_shards(self, bounds: list[Bound], deadline: int) -> Future[tuple[Rows, Held | None]]:
-        answer: Future[tuple[Rows, Held | None]] = Future()
-        answer.stops.append(self.session.roll_back)
-        if not self.is_over:
-            self.session.run(parts_of(bounds), deadline, lambda rows, refusal: answer.resolve((rows, refusal)))
-            self.record.shards = sorted(self.session.shards)
-        return answer
+    def _on_planned(self, bounds: list[Bound]) -> None:
+        _refuse_catalog_locks(bounds)
+        self._sessions.gateway.statistics.current[self.txn] = bounds
 
     def _on_ran(self, begun_us: int, results: Results | StoreError) -> None:
-        """Keeps what the statements did, or reports that they failed and changed nothing."""
-        statistics = self._sessions.statements.statistics
+        """After a failure, only a rollback can follow, so the statements have changed nothing."""
+        statistics = self._sessions.gateway.statistics
         bounds, seconds = statistics.current.pop(self.txn, []), (self._around.world.clock_us() - begun_us) / 1e6
         statistics.ran(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
@@ -147,8 +135,6 @@ class OpenTransaction:
             return
         if isinstance(results, StoreError):
             self._is_failed, results.info.retryable = True, False
-        else:
-            self.session.keep()
         self._answer(results)
 
     # -- savepoints
@@ -159,24 +145,33 @@ class OpenTransaction:
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
         if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
-        self.session.save(name)
+        self._steps.save(name)
         self._answer([])
 
     def _back_to(self, name: str) -> None:
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
-        self.session.back_to(name)
+        self._steps.back_to(name)
         self._is_failed = False
         self._answer([])
 
     # -- the end
 
-    def _commit(self, deadline: int) -> None:
+    def _check_and_commit(self, deadline: int) -> None:
         if self._is_failed:
             words = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(words, sqlstate="25P02"), ROLLED_BACK)
-            return
-        attempts, shards = self._sessions.attempts, self.session.end()
+        elif self._steps.deferred:
+            self._task = Task(self._execution(deadline).check_deferred(), partial(self._on_checked, deadline))
+        else:
+            self._commit(deadline)
+
+    def _on_checked(self, deadline: int, error: StoreError | None) -> None:
+        if not self.is_over:
+            self._commit(deadline) if error is None else self._roll_back(error, ROLLED_BACK)
+
+    def _commit(self, deadline: int) -> None:
+        attempts, shards = self._sessions.attempts, last_steps(self.session)
         if not shards:
             self._end(Reply(self.id, COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
             return
@@ -188,7 +183,7 @@ class OpenTransaction:
             sender=self._around,
             accept=lambda rows, then: then(attempts.refuse_outdated(self.txn)),
             then=self._on_outcome,
-            last={shard: Last(asked.number + 1, asked.keep, asked.term) for shard, asked in shards.items()},
+            last=shards,
             only_read=not self.session.may_have_written,
         )
         attempts.begin(attempt)
@@ -241,8 +236,10 @@ class OpenTransaction:
 def _refuse_catalog_locks(bounds: list[Bound]) -> None:
     """A lock on the catalog would block all changes of tables for as long as the transaction is open."""
     if any(bound.kind == "ddl" for bound in bounds):
-        raise NotSupported("a definition of tables within an interactive transaction")
+        raise NotSupported(
+            "a schema change within an interactive transaction: send it, or several, as a request of its own"
+        )
     for number, bound in enumerate(bounds):
-        if 0 in bound.fragments and any(lock.table == CATALOG_TABLE for lock in bound.fragments[0].locks):
+        if 0 in bound.fragments or (bound.call and any(id == CATALOG_TABLE for _, id, _ in bound.call.entries)):
             words = "a read of txstore_tables within an interactive transaction, because it would block all DDL"
             raise NotSupported(f"{words}: ask in a request of its own", statement=number)

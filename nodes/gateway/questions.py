@@ -17,7 +17,7 @@ from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Fate, Leadership
 from nodes.runtime.messages import AskGateway, CarryOut, GatewayTells, HandOver, LedBy, RosterIs
 
 ASK_AGAIN_TICKS = 10
-MAX_TIMEOUT_MS = 60_000
+MAX_TIMEOUT_MS = 1_800_000  # a statement may change millions of rows; `txn_age_max_ms` limits it too
 
 Then = Callable[[Any, StoreError | None], None]
 

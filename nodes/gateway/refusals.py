@@ -10,8 +10,9 @@ from nodes.core.txn.messages import BUSY, ENDED, FAILED, STALE, TIMED_OUT, TOO_L
 from nodes.errors import TIME_UP, Conflict, ConflictInfo, StoreError, TransactionAborted, Unavailable, shortened
 from nodes.requests import Value
 from nodes.sql import keys
-from nodes.sql.schema import TableDef
-from nodes.sql.types import DECODE
+from nodes.sql.gather import indexes
+from nodes.sql.schema import Index, TableDef
+from nodes.sql.types import to_client
 
 TableOf = Callable[[int], TableDef | None]
 
@@ -23,6 +24,7 @@ CAUSES = {
     ENDED: "ended", BUSY: "busy", TOO_LATE: "too_late",
 }  # fmt: skip
 UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # the gateway's causes
+_PLAN_AGAIN = "try again, which plans it afresh"
 
 
 def is_fenced(refusal: Refused) -> bool:
@@ -57,6 +59,12 @@ def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
     return _conflict(refusal, table_of(refusal.table))
 
 
+def table_changed() -> Conflict:
+    """Returns the error for a schema change that the gateway has noticed itself."""
+    info = ConflictInfo(cause=CAUSES[STALE], help=_PLAN_AGAIN)
+    return Conflict(f"another request has changed a table meanwhile; nothing happened: {info.help}", conflict=info)
+
+
 def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
     winner = ids.to_text(refusal.winner) if refusal.winner else ""
     key = [] if table is None else key_values(table, refusal.key)
@@ -69,7 +77,7 @@ def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
 def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
     """Returns what happened, and what would help."""
     if refusal.cause == STALE:
-        return f"{where} was altered or dropped while the transaction ran", "try again, which plans it afresh"
+        return f"{where} was altered or dropped while the transaction ran", _PLAN_AGAIN
     if refusal.cause == WOUNDED:
         words = f"the older transaction {winner} needs {where}, which this one had locked"
         return words, "try again with the age in this error, which gives it priority over later transactions"
@@ -86,7 +94,10 @@ def key_values(table: TableDef, key: bytes) -> list[Value]:
     """Decodes a key or key prefix into the client's values."""
     types = [table.columns[i].type for i in table.primary_key]
     values = keys.decode(types, key)
-    given = [DECODE[name](value) if name in DECODE else value for name, value in zip(types, values, strict=False)]
+    if isinstance(table.detail, Index):
+        given = indexes.shown(table.detail, values)
+    else:
+        given = [to_client(name, value) for name, value in zip(types, values, strict=False)]
     return [shortened(value) if isinstance(value, str) else value for value in given]
 
 
@@ -95,8 +106,11 @@ def place(table: TableDef | None, key: Sequence[Value]) -> str:
     if table is None:
         return "a table"
     if not key:
-        return f"table {table.name}"
+        return f"{table.kind} {table.name}"
     values = ", ".join(_short(str(value)) for value in key)
+    if isinstance(table.detail, Index):
+        names = ", ".join(each.expression for each in table.detail.keys[: len(key)])
+        return f"the key ({names}) = ({values}) of index {table.name}"
     names = ", ".join(table.columns[i].name for i in table.primary_key[: len(key)])
     what = "the row" if len(key) == len(table.primary_key) else "the key prefix"
     return f"{what} ({names}) = ({values}) of {table.name}"

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from nodes import ids
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.messages import Held, Refused
 from nodes.errors import (
     DID_NOT_HAPPEN,
     HAPPENED,
@@ -33,15 +32,14 @@ from nodes.errors import (
     TransactionAborted,
     Unavailable,
 )
-from nodes.gateway.attempts import HOME, Attempts
+from nodes.gateway.attempts import HOME
 from nodes.gateway.open_transaction import Answer, End, OpenTransaction
 from nodes.gateway.ownership import foreign
 from nodes.gateway.questions import deadline_after
 from nodes.gateway.relays import Relays
-from nodes.gateway.statements import Statements
-from nodes.gateway.surroundings import Surroundings
+from nodes.gateway.services import Services
 from nodes.gateway.tasks import Task
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, Begun, Reply, Request
+from nodes.requests import ABORTED, ACTIVE, COMMITTED, Begun, Reply
 from nodes.runtime.messages import CHANGED_NOTHING, GatewayTells
 from nodes.wire.protocol import COMMIT, ROLLBACK, Within
 
@@ -52,15 +50,12 @@ BEGIN_MS = 10_000
 
 
 class Sessions:
-    """Each call ends with one `then`, which gets the result or a StoreError. `admit` checks the size of a request."""
+    """Each call ends with one `then`, which gets the result or a StoreError."""
 
-    def __init__(
-        self, surroundings: Surroundings, attempts: Attempts, statements: Statements, admit: Callable[[Request], None]
-    ) -> None:
-        self.surroundings = surroundings
-        self.attempts = attempts
-        self.statements = statements
-        self.admit = admit
+    def __init__(self, gateway: Services) -> None:
+        self.gateway = gateway
+        self.surroundings = surroundings = gateway.surroundings
+        self.attempts = gateway.attempts
         self.open: dict[bytes, OpenTransaction] = {}
         self.relays = Relays(surroundings, self.within)
         self._ends: dict[bytes, Reply | StoreError] = {}  # recent outcomes, oldest first
@@ -152,16 +147,6 @@ class Sessions:
         if isinstance(end, Reply) and not end.commit_ts:
             return GatewayTells(0, COMMITTED, CHANGED_NOTHING)
         return None
-
-    # -- messages from shards
-
-    def on_held(self, sender: int, message: Held) -> None:
-        if (open_ := self.open.get(message.txn)) is not None:
-            open_.session.on_held(sender, message)
-
-    def on_refused(self, sender: int, message: Refused) -> None:
-        if (open_ := self.open.get(message.txn)) is not None:
-            open_.session.on_refused(sender, message)
 
     # -- time
 

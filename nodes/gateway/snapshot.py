@@ -134,7 +134,7 @@ class SnapshotRun:
         except BadRequest as error:
             self._end(error)
             return
-        self._is_near = self._as_of is not None and self._near(self._ts, self._on_near)
+        self._is_near = self._as_of is not None and not self._as_of.is_recent and self._near(self._ts, self._on_near)
         if not self._is_near:
             self._ask_leaders()
 

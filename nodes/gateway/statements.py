@@ -1,41 +1,46 @@
 """The gateway plans the statements of a request, and merges the rows of its shards into results.
 
-The event loop handles short texts and few rows, in a few milliseconds at most. A helper process handles the rest. Both
-cache plans, so a repeated text costs microseconds.
+The event loop binds known plans and merges few rows, in a few milliseconds at most. A helper process handles the rest,
+and has PostgreSQL analyse every new text. So a known text costs microseconds, and never waits for PostgreSQL.
 
 *Invariant*: an error such as "no such table" is reported only after this node's catalog has caught up with `s0`.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec import Raw, msgpack
 
 from nodes.core.txn.evaluated import bytes_of
-from nodes.core.work import PlanStatements, Work
-from nodes.errors import StoreError
+from nodes.core.work import Work
+from nodes.errors import StoreError, fault
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.inquiries import Inquiries
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future
 from nodes.helpers.tasks import MergeRows, decode_rows
+from nodes.mirror.work import PlanStatements
 from nodes.reports.statistics import Statistics
 from nodes.requests import Results, Statement
+from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.patience import HERE, TakesLong
-from nodes.sql.plan import PastCatalog, PlanCache
-from nodes.sql.prepare import permitted, prepare
+from nodes.sql.plan import Plan
+from nodes.sql.prepare import PlanCache, key_of, permit, prepare
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.storage.merge import results_of
 
-MOST_CHARACTERS = 1_000  # the loop plans this much uncached text; measured: 10 ms at most
 MOST_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
+MOST_CHARACTERS = 50_000  # the same for the texts, whose constants also have to be bound
+MOST_COMPUTED = 8 << 10  # the size of a gathered statement's step that the loop runs itself; measured: 2 ms
 MOST_BYTES = 32 << 10  # the loop merges this many bytes of rows; measured: 2 ms
 PATIENCE_MS = 5.0  # the time budget of SQL functions on the loop
 
 _encode = msgpack.Encoder().encode
+_decode_plan = msgpack.Decoder(Plan).decode
 
 Rows = Mapping[str, list[ShardRows] | Raw]
 """Maps each shard to the rows of its fragments. Rows of a snapshot stay encoded, because there may be many."""
@@ -60,6 +65,7 @@ class Statements:
         self._catalog = catalog
         self._inquiries = inquiries
         self._deadlines = deadlines
+        self._seeds = 0
 
     async def plan(
         self, statements: list[Statement], now_us: int, user: int, deadline: int, past: int = 0
@@ -67,17 +73,48 @@ class Statements:
         """Returns the statements bound to their parameters. With `past`, it uses the tables of that timestamp."""
         is_current = False
         while True:
-            found = self._plan_here(statements, now_us, past)
+            found = None if past else self._bind_here(statements, now_us)
             if found is None:
-                work = PlanStatements(statements, self._surroundings.shards, now_us, past)
-                found = await self._in_helper(work, user, deadline)
-            found = permitted(found, user)
-            if found.error is None:
-                return found.bounds
-            if is_current or not found.may_be_stale:
-                raise StoreError.of(found.error)
-            await self._refresh_catalog(deadline)
+                found = await self._in_helper(
+                    PlanStatements(statements, self._surroundings.shards, now_us, past), user, deadline
+                )
+                found.unpack()
+                for number, plan in found.plans.items():
+                    self.plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
+            is_unchecked = (
+                found.may_be_stale if found.error is not None else any(each.catalog >= 0 for each in found.bounds)
+            )
+            if is_current or not is_unchecked:
+                break
+            await self.refresh_catalog(deadline)
             is_current = True
+        if found.error is not None:
+            raise StoreError.of(found.error)
+        for bound in found.bounds:
+            permit(bound.kept, user)
+        return found.bounds
+
+    async def compute(self, work: Any, user: int, deadline: int) -> Any:
+        """Runs work on the event loop if it has a small `size`, and in a helper process otherwise."""
+        if getattr(work, "size", MOST_COMPUTED) < MOST_COMPUTED:
+            try:
+                with HERE.lasting(PATIENCE_MS):
+                    return work.run()
+            except TakesLong:
+                pass
+            except StoreError:
+                raise
+            except Exception as error:  # a statement that triggers a bug must not crash the node
+                raise fault(error) from error
+        return await self._in_helper(work, user, deadline)
+
+    def clock_us(self) -> int:
+        return self._surroundings.world.clock_us()
+
+    def seed(self) -> bytes:
+        """Returns 14 bytes that no other call returns, and that rise with the time."""
+        around, self._seeds = self._surroundings, self._seeds + 1
+        return struct.pack(">QHHI", around.clock_ms(), around.node, around.boot & 0xFFFF, self._seeds & 0xFFFFFFFF)[2:]
 
     async def catch_up(self, version: int, deadline: int) -> None:
         """Waits until planning again makes sense, after a shard with that catalog version has refused a plan."""
@@ -87,7 +124,7 @@ class Statements:
             await arrived
         else:  # the shard may be the one that is behind, so it gets a tick
             await self._deadlines.until(self._surroundings.now + 1)
-            await self._refresh_catalog(deadline)
+            await self.refresh_catalog(deadline)
 
     async def merge(self, bounds: list[Bound], rows: Rows, user: int, deadline: int) -> Results:
         """Returns one result for each statement."""
@@ -101,7 +138,8 @@ class Statements:
             bound.row_count = counts[number]
         return results
 
-    def _refresh_catalog(self, deadline: int) -> Future[None]:
+    def refresh_catalog(self, deadline: int) -> Future[None]:
+        """Ends when this node's catalog has everything that was committed before the call."""
         refreshed: Future[None] = Future()
         self._inquiries.refresh_catalog(deadline, refreshed.resolve)
         return refreshed
@@ -111,27 +149,29 @@ class Statements:
         done.stops.append(self._surroundings.work(work, user, deadline, done.resolve))
         return done
 
-    def _plan_here(self, statements: Sequence[Statement], now_us: int, past: int) -> Prepared | None:
-        """Returns None if planning takes too long for the event loop. Plans of the past are not cached."""
-        plans: PlanCache = self.plans
-        catalog: Catalog | PastCatalog = self._catalog
-        if past:
-            plans, catalog = PlanCache(), PastCatalog(catalog, self._catalog.dropped_since(past))
-        if not self._is_short(statements, plans):
+    def _bind_here(self, statements: Sequence[Statement], now_us: int) -> Prepared | None:
+        """Returns None if a plan is missing, or if binding takes too long for the event loop."""
+        binders: list[Binder] = []
+        characters = parameters = 0
+        for statement in statements:
+            binder = self.plans.get(key_of(statement), self._catalog)
+            if binder is None:
+                return None
+            binders.append(binder)
+            characters += len(statement.sql)
+            parameters += len(statement.params) + (_elements(statement) if binder.has_lists else 0)
+        if characters > MOST_CHARACTERS or parameters > MOST_PARAMETERS:
             return None
         try:
             with HERE.lasting(PATIENCE_MS):
-                return prepare(statements, plans, catalog, self._surroundings.shards, now_us)
+                return prepare(statements, binders.__getitem__, self._surroundings.shards, now_us)
         except TakesLong:
             return None
 
-    def _is_short(self, statements: Sequence[Statement], plans: PlanCache) -> bool:
-        characters = parameters = 0
-        for statement in statements:
-            parameters += len(statement.params)
-            if not plans.has(statement.sql, self._catalog):
-                characters += len(statement.sql)
-        return characters <= MOST_CHARACTERS and parameters <= MOST_PARAMETERS
+
+def _elements(statement: Statement) -> int:
+    """Estimates the number of values within arrays and JSON."""
+    return len(_encode(statement.params)) // 4
 
 
 def _merge_here(bounds: list[Bound], rows: Rows) -> Results | None:
@@ -140,7 +180,7 @@ def _merge_here(bounds: list[Bound], rows: Rows) -> Results | None:
         return None
     try:
         with HERE.lasting(PATIENCE_MS):
-            return results_of(bounds, {shard: _decoded(each) for shard, each in rows.items()})
+            return results_of(bounds, {shard: decoded(each) for shard, each in rows.items()})
     except TakesLong:
         return None
 
@@ -149,7 +189,7 @@ def _bytes_of(rows: list[ShardRows] | Raw) -> int:
     return memoryview(rows).nbytes if isinstance(rows, Raw) else sum(map(bytes_of, rows))
 
 
-def _decoded(rows: list[ShardRows] | Raw) -> list[ShardRows]:
+def decoded(rows: list[ShardRows] | Raw) -> list[ShardRows]:
     return decode_rows(rows) if isinstance(rows, Raw) else rows
 
 

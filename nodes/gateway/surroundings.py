@@ -28,6 +28,10 @@ class Surroundings(Protocol):
     trace: Trace
     counts: Counts
 
+    @property
+    def is_upgraded(self) -> bool:
+        """Returns whether every node understands the formats that are new in this version. It then stays true."""
+
     def send(self, node: int, target: str, message: Any) -> None: ...
 
     def to_leader(self, group: str, message: Any) -> int:

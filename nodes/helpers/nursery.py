@@ -11,26 +11,34 @@ from __future__ import annotations
 
 import gc
 import os
+import select
 import signal
 import socket
 import traceback
 from contextlib import suppress
 
 from nodes.helpers.process import serve
+from nodes.mirror.server import Server
+from nodes.mirror.work import process
 
-NICENESS = 16  # adds up to 19 with the node's own 3, so heartbeats and short requests go first
+AGAIN_S = 0.1  # the pause before a new keeper starts
+CLOSE_MS = 2_000
 
 
 class Nursery:
-    """It must be created while the process has only one thread."""
+    """It must be created while the process has only one thread. Raises OSError if PostgreSQL is missing."""
 
     def __init__(self) -> None:
+        server = Server()
+        process.home = server.home
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._all_ended, held = os.pipe()  # the nursery and its children hold this end for as long as they run
         gc.freeze()  # a collection would write to every shared page
         if os.fork() == 0:
             ours.close()
-            _run(theirs)
+            _run(theirs, server)
         theirs.close()
+        os.close(held)
         gc.unfreeze()
         self._socket = ours
 
@@ -42,24 +50,34 @@ class Nursery:
         return ours
 
     def close(self) -> None:
+        """Ends the helpers and PostgreSQL, and waits for that, so that a node that stops leaves nothing behind."""
         self._socket.close()
+        ended = select.poll()
+        ended.register(self._all_ended)
+        ended.poll(CLOSE_MS)
 
 
-def _run(channel: socket.socket) -> None:
+def _run(channel: socket.socket, server: Server) -> None:
     """Runs the nursery process, and never returns."""
     os.setpgrp()
     name_process("txstore-nursery")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a helper's exit status
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # these are meant for the node, whose exit ends this process
+    lifeline = _fork_keeper(channel, server)
     while True:
+        if channel not in select.select([channel, lifeline], [], [])[0]:  # the keeper was killed
+            lifeline.close()
+            select.select([channel], [], [], AGAIN_S)
+            lifeline = _fork_keeper(channel, server)
+            continue
         request, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
         if not request:
             os.killpg(0, signal.SIGKILL)
         if os.fork() == 0:
             channel.close()
+            lifeline.close()
             name_process("txstore-helper")
-            os.nice(NICENESS)
             gc.enable()
             try:
                 serve(socket.socket(fileno=descriptors[0]))
@@ -69,6 +87,24 @@ def _run(channel: socket.socket) -> None:
                 traceback.print_exc()
             os._exit(1)
         os.close(descriptors[0])
+
+
+def _fork_keeper(channel: socket.socket, server: Server) -> socket.socket:
+    """Starts the process that keeps the private PostgreSQL running, until the returned socket is closed."""
+    watched, lifeline = socket.socketpair()
+    if os.fork() == 0:
+        channel.close()
+        lifeline.close()
+        os.setpgrp()  # it cleans up after the nursery
+        name_process("txstore-keeper")
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        try:
+            server.keep(watched.fileno())
+        except BaseException:
+            traceback.print_exc()
+        os._exit(0)
+    watched.close()
+    return lifeline
 
 
 def name_process(name: str) -> None:

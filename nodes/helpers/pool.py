@@ -1,113 +1,51 @@
 """Schedules a node's tasks on its helper processes (decision 011).
 
-The user with the fewest busy helpers gets the next one. On a tie, the user who has waited longest wins. When a task is
-cancelled or times out, its process is killed, so no abandoned work keeps running.
+Each user has two *lanes*: one for scans of a shard, and one for all other tasks, so that the user's own scans do not
+hold up planning and joins. The lane with the fewest busy helpers gets the next one. On a tie, the least debt wins.
 
-*Invariants*: `then` is called exactly once, after `ask` has returned, unless the task is cancelled first. A user has at
-most OF_ONE_USER helpers, so one caller cannot take all of them.
+A helper starts with almost the node's priority, so that short statements stay fast on a busy machine. A *heavy* lane
+(debts.py) gets *low* helpers instead, which have the lowest priority. A task that turns out to be *long* has its helper
+lowered, which cannot be undone. If enough long tasks run already, it is stopped and waits for one of them to end. No
+task has any effect, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
+
+*Invariants*: `then` is called exactly once, after `ask` has returned, unless the task is cancelled first. A lane has at
+most OF_ONE_LANE helpers. At most MOST_LONG long tasks run, so short ones never wait for their end. A task is started
+at most twice.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import signal
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from nodes.core.work import DamageMet
 from nodes.errors import StoreError, TooLarge, TooManyRequests, Unavailable
+from nodes.helpers.debts import HEAVY_S, Debts
+from nodes.helpers.helper import Asked, Helper, Lane, Queue
 from nodes.helpers.nursery import Nursery
-from nodes.helpers.tasks import Answer, Ready, Task, replies, task_frame
-from nodes.wire.frames import MAX_NODE_BYTES, FrameError, Splitter
+from nodes.helpers.tasks import Answer, Task
 
-MOST = 8  # helper processes per node; they share the CPU time that the node itself leaves
-OF_ONE_USER = 2
-MOST_WAITING = 64  # queued tasks per user; user 0, a program with the cluster secret, has no limit
+MOST = 16  # helper processes per node; they share the CPU time that the node itself leaves
+MOST_LOW = 12  # no more low ones are started, so that light lanes find one
+MOST_LONG = 10
+MANY_LOW = 8  # this many busy ones would delay the node even at the lowest priority, so they are starved
+OF_ONE_LANE = 2
+MOST_WAITING = 64  # queued tasks per lane; user 0, a program with the cluster secret, has no limit
 AGAIN_S = 0.1  # the pause after a helper failed to start
-IDLE_S = 30.0  # helpers that are idle for this long exit, except the last one
+IDLE_S = 30.0  # helpers that are idle for this long exit, except the last one that is not low
+STARVED_IDLE_S = 0.5  # a starved helper exits sooner, because it would be needlessly slow after the rush
+LONG_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
+CROWDED_LONG_S = 0.1  # while a light lane has no helper, a task loses its priority after this much CPU time
+ASLEEP_S, AWAKE_SHARE = 6.0, 0.02  # a task is long too if it uses less than this share of a CPU for this long
+WATCH_S = 0.05  # how often a busy helper's CPU time is read
+GRACE_S = 0.25  # the time that an abandoned task still gets, because a new helper costs more than most tasks
 
 log = logging.getLogger("txstore.node")
-
-
-class Asked:
-    """Tracks a queued or running task. `answer` is the type of its result."""
-
-    __slots__ = ("answer", "helper", "is_over", "task", "then", "timer", "user")
-
-    def __init__(self, task: Task, answer: Any, user: int, then: Callable[[Any, StoreError | None], None]) -> None:
-        self.task = task
-        self.answer = answer
-        self.user = user
-        self.then = then
-        self.helper: Helper | None = None
-        self.timer: asyncio.TimerHandle | None = None
-        self.is_over = False
-
-    def end(self, found: Any, error: StoreError | None) -> None:
-        if not self.is_over:
-            then = self.then
-            self.give_up()
-            then(found, error)
-
-    def give_up(self) -> None:
-        """Ends the task and drops its callback. The caller may keep the task, which would form a reference cycle."""
-        self.is_over, self.then = True, _ignore_answer
-        if self.timer is not None:
-            self.timer.cancel()
-
-
-class Helper(asyncio.Protocol):
-    """Represents one process. It gets a task (`asked`) only after it has reported its pid, so it can be killed."""
-
-    def __init__(self, pool: Helpers) -> None:
-        self.asked: Asked | None = None
-        self.idle_since = 0.0
-        self._pool = pool
-        self._pid = 0
-        self._is_stopped = False
-        self._splitter = Splitter(MAX_NODE_BYTES)
-        self._transport: asyncio.Transport | None = None
-
-    def connection_made(self, transport: Any) -> None:
-        self._transport = transport
-
-    def data_received(self, data: bytes) -> None:
-        """Handles the helper's replies. A malformed reply stops the helper, not the node."""
-        try:
-            received = [replies.decode(body) for body in self._splitter.feed(data)]
-        except FrameError as error:
-            log.error("a helper process is stopped because its answer cannot be read: %s", error)
-            self.stop()
-            return
-        for reply in received:
-            if isinstance(reply, Ready):
-                self._pid = reply.pid
-                self._pool.on_ready(self)
-            elif not self._is_stopped:
-                self._pool.on_answer(self, reply)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._pool.on_lost(self)
-
-    def work(self, asked: Asked) -> None:
-        self.asked, asked.helper = asked, self
-        assert self._transport is not None, "a helper must be connected before it gets a task"
-        self._transport.write(task_frame(asked.task))
-
-    def stop(self) -> None:
-        """Kills the process. A helper that is not ready yet exits when it finds its socket closed."""
-        self._is_stopped = True
-        if self._pid:
-            with suppress(ProcessLookupError):
-                os.kill(self._pid, signal.SIGKILL)
-        assert self._transport is not None, "a helper must be connected before it is stopped"
-        self._transport.abort()
 
 
 class Helpers:
@@ -118,17 +56,19 @@ class Helpers:
         self._loop = loop
         self._helpers: set[Helper] = set()
         self._idle: list[Helper] = []
-        self._waiting: OrderedDict[int, deque[Asked]] = OrderedDict()  # by user, longest wait first
-        self._working: dict[int, int] = {}  # the number of busy helpers of each user
-        self._beginning = 0  # processes that are starting
+        self._waiting: OrderedDict[Queue, deque[Asked]] = OrderedDict()  # longest wait first
+        self._working: dict[Lane, int] = {}  # the numbers of busy helpers
+        self._long = 0  # the number of long tasks that run
+        self._beginning = Counter[bool]()  # processes that are starting, by `is_low`
+        self._debts = Debts(loop.time())
 
     def ask(
         self, task: Task, answer: Any, user: int, seconds: float, then: Callable[[Any, StoreError | None], None]
     ) -> Callable[[], None]:
         """Queues a task that ends with `then(answer, None)` or `then(None, error)`. Returns a cancel function."""
         asked = Asked(task, answer, user, then)
-        waiting = self._waiting.setdefault(user, deque())
-        if user and len(waiting) >= MOST_WAITING:
+        waiting = self._waiting.setdefault(Queue(asked.lane, False), deque())
+        if user and len(waiting) + len(self._waiting.get(Queue(asked.lane, True), ())) >= MOST_WAITING:
             words = f"this user already has the maximum of {MOST_WAITING} long statements waiting; nothing happened"
             self._loop.call_soon(asked.end, None, TooManyRequests(words))
             return asked.give_up
@@ -150,56 +90,109 @@ class Helpers:
     # -- scheduling
 
     def _hand_out(self) -> None:
-        while (asked := self._next()) is not None:
-            if not self._idle:
-                if self._beginning < self._count_wanted() and len(self._helpers) + self._beginning < MOST:
-                    self._beginning += 1
-                    self._loop.create_task(self._connect())
-                return
-            queue = self._waiting[asked.user]
-            queue.popleft()
-            self._waiting.move_to_end(asked.user)
-            if not queue:
-                del self._waiting[asked.user]
-            self._working[asked.user] = self._working.get(asked.user, 0) + 1
-            self._idle.pop().work(asked)
+        self._debts.pay(self._loop.time())
+        while (turn := self._next()) is not None:
+            queue, helper = turn
+            asked = self._waiting[queue].popleft()
+            self._waiting.move_to_end(queue)
+            self._working[queue.lane] = self._working.get(queue.lane, 0) + 1
+            self._long += asked.is_long
+            self._idle.remove(helper)
+            self._watch(helper, WATCH_S, self._look_at)
+            helper.work(asked)
+        for is_low in (False, True) if self._waiting else ():
+            wanted = sum(self._count_startable(queue) for queue in self._waiting if self._needs_low(queue) == is_low)
+            if self._beginning[is_low] < wanted:
+                self._start_helper(is_low)
 
-    def _next(self) -> Asked | None:
-        """Returns the oldest task of the user whose turn it is."""
-        found: Asked | None = None
-        least = OF_ONE_USER
-        for user, queue in list(self._waiting.items()):
-            while queue and queue[0].is_over:
-                queue.popleft()
-            if not queue:
-                del self._waiting[user]
-            elif self._working.get(user, 0) < least:
-                found, least = queue[0], self._working.get(user, 0)
+    def _next(self) -> tuple[Queue, Helper] | None:
+        """Returns the queue whose turn it is, and an idle helper for it."""
+        found: tuple[Queue, Helper] | None = None
+        least = (OF_ONE_LANE, 0.0)
+        for queue, tasks in list(self._waiting.items()):
+            while tasks and tasks[0].is_over:
+                tasks.popleft()
+            if not tasks:
+                del self._waiting[queue]
+            elif self._idle and self._count_startable(queue):
+                claim = (self._working.get(queue.lane, 0), self._debts.of(queue.lane))
+                if claim < least and (helper := self._idle_for(queue)) is not None:
+                    found, least = (queue, helper), claim
         return found
 
-    def _count_wanted(self) -> int:
-        """Returns how many tasks could start now."""
-        free = [min(len(queue), OF_ONE_USER - self._working.get(user, 0)) for user, queue in self._waiting.items()]
-        return sum(free)
+    def _count_startable(self, queue: Queue) -> int:
+        """Returns how many of the queue's tasks may start now, if there are helpers."""
+        count = min(len(self._waiting[queue]), OF_ONE_LANE - self._working.get(queue.lane, 0))
+        return min(count, MOST_LONG - self._long) if queue.is_long else count
 
-    async def _connect(self) -> None:
+    def _needs_low(self, queue: Queue) -> bool:
+        return queue.is_long or self._debts.is_heavy(queue.lane)
+
+    def _idle_for(self, queue: Queue) -> Helper | None:
+        """Returns an idle helper of the right priority. Scans leave the connected ones to other tasks."""
+        is_low = self._needs_low(queue)
+        fitting = [each for each in reversed(self._idle) if each.is_low == is_low]
+        return min(fitting, key=lambda each: each.is_connected == queue.lane.is_for_scans, default=None)
+
+    def _start_helper(self, is_low: bool) -> None:
+        """Starts one if there is room. An idle helper of the other priority makes room when it has exited."""
+        if is_low and sum(each.is_low for each in self._helpers) + self._beginning[True] >= MOST_LOW:
+            return
+        if len(self._helpers) + self._beginning.total() < MOST:
+            self._beginning[is_low] += 1
+            self._loop.create_task(self._connect(is_low))
+        elif self._idle and self._idle[0].is_low != is_low:
+            self._idle.pop(0).stop()
+
+    async def _connect(self, is_low: bool) -> None:
         try:
             channel = self._nursery.fork_helper()
             channel.setblocking(False)
-            await self._loop.create_connection(lambda: Helper(self), sock=channel)
+            await self._loop.create_connection(lambda: Helper(self, is_low), sock=channel)
         except OSError as error:
-            self._on_failed_start(error)
+            self._on_failed_start(is_low, error)
 
-    def _on_failed_start(self, why: Exception | str) -> None:
+    def _on_failed_start(self, is_low: bool, why: Exception | str) -> None:
         """Schedules another try. The waiting tasks stay queued."""
-        self._beginning -= 1
+        self._beginning[is_low] -= 1
         log.error("no helper process could be started: %s", why)
         self._loop.call_later(AGAIN_S, self._hand_out)
+
+    def _watch(self, helper: Helper, seconds: float, then: Callable[[Helper], None]) -> None:
+        """Notes that the helper has become busy or idle, and calls `then` if it still is after `seconds`."""
+        if helper.timer is not None:
+            helper.timer.cancel()
+        helper.since, helper.timer = self._loop.time(), self._loop.call_later(seconds, then, helper)
+
+    def _look_at(self, helper: Helper) -> None:
+        """Lowers a busy helper whose task has become long, or has that task wait."""
+        if (asked := helper.asked) is None:
+            return
+        if not asked.is_long and self._is_long(helper):
+            self._debts.charge(asked.lane, 2 * HEAVY_S, self._loop.time())
+            asked.is_long = True
+            self._long += 1
+            if self._long > MOST_LONG:
+                self._kill(helper, asked)
+                self._waiting.setdefault(Queue(asked.lane, True), deque()).append(asked)
+                return
+            helper.is_low = True
+        helper.keep_low()
+        if helper.is_low and sum(each.is_low and each.asked is not None for each in self._helpers) >= MANY_LOW:
+            helper.starve()
+        helper.timer = self._loop.call_later(WATCH_S, self._look_at, helper)
+
+    def _is_long(self, helper: Helper) -> bool:
+        cpu_s, stayed_s = helper.cpu_s(), self._loop.time() - helper.since
+        if cpu_s > LONG_S or (helper.is_connected and stayed_s > ASLEEP_S + cpu_s / AWAKE_SHARE):
+            return True
+        left_out = (queue for queue in self._waiting if queue.lane not in self._working)
+        return cpu_s > CROWDED_LONG_S and not helper.is_low and not all(map(self._needs_low, left_out))
 
     # -- events from helpers
 
     def on_ready(self, helper: Helper) -> None:
-        self._beginning -= 1
+        self._beginning[helper.is_low] -= 1
         self._helpers.add(helper)
         self._make_idle(helper)
 
@@ -220,7 +213,7 @@ class Helpers:
     def on_lost(self, helper: Helper) -> None:
         """Handles the exit of a helper that was stopped or ran out of memory."""
         if helper not in self._helpers:
-            self._on_failed_start("it ended before it was ready")
+            self._on_failed_start(helper.is_low, "it ended before it was ready")
             return
         self._helpers.remove(helper)
         if helper in self._idle:
@@ -231,46 +224,46 @@ class Helpers:
             asked.end(None, Unavailable(words))
         self._hand_out()
 
-    def _detach_task(self, helper: Helper) -> None:
+    def _detach_task(self, helper: Helper, is_killed: bool = False) -> None:
         asked, helper.asked = helper.asked, None
         assert asked is not None, "the helper has no task"
-        self._working[asked.user] -= 1
-        if not self._working[asked.user]:
-            del self._working[asked.user]
+        self._long -= asked.is_long
+        self._working[asked.lane] -= 1
+        if not self._working[asked.lane]:
+            del self._working[asked.lane]
+        now, cpu_s = self._loop.time(), helper.cpu_s()
+        self._debts.charge(asked.lane, now - helper.since if is_killed or cpu_s > LONG_S else cpu_s, now)
 
     def _make_idle(self, helper: Helper) -> None:
-        helper.idle_since = self._loop.time()
         self._idle.append(helper)
+        self._watch(helper, STARVED_IDLE_S if helper.is_starved else IDLE_S, self._dismiss)
         self._hand_out()
-        self._loop.call_later(IDLE_S, self._dismiss, helper)
 
     def _dismiss(self, helper: Helper) -> None:
-        """Stops a helper that has been idle for IDLE_S, unless it is the last one."""
-        is_unused = helper in self._idle and self._loop.time() - helper.idle_since >= IDLE_S * 0.99
-        if is_unused and len(self._helpers) > 1:
+        if helper in self._idle and (helper.is_low or sum(not each.is_low for each in self._idle) > 1):
             self._idle.remove(helper)
             helper.stop()
 
     # -- the end of a task
 
     def _on_time_up(self, asked: Asked) -> None:
-        self._stop(asked)
+        self._abandon(asked)
         asked.end(None, StoreError.of(TIME_IS_UP))
 
     def _give_up(self, asked: Asked) -> None:
         if not asked.is_over:
             asked.give_up()
-            self._stop(asked)
+            self._abandon(asked)
 
-    def _stop(self, asked: Asked) -> None:
-        """Kills the task's helper, if it has one. A queued task is skipped when its turn comes."""
-        if (helper := asked.helper) is not None and helper.asked is asked:
-            self._detach_task(helper)
+    def _abandon(self, asked: Asked) -> None:
+        """Has the task's helper killed unless the task ends soon. A queued task is skipped when its turn comes."""
+        if asked.helper is not None:
+            self._loop.call_later(GRACE_S, self._kill, asked.helper, asked)
+
+    def _kill(self, helper: Helper, asked: Asked) -> None:
+        if helper.asked is asked:
+            self._detach_task(helper, is_killed=True)
             helper.stop()
 
 
 TIME_IS_UP = TooLarge("canceling statement due to statement timeout: it took too long", sqlstate="57014").info
-
-
-def _ignore_answer(found: Any, error: StoreError | None) -> None:
-    """Replaces the callback of a finished or cancelled task."""

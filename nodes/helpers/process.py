@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import socket
 import struct
 from collections import OrderedDict
@@ -13,22 +14,32 @@ import apsw
 import msgspec
 
 from nodes.errors import ReplicaStopped, StoreDamaged, StoreError, Unavailable, fault
-from nodes.helpers.tasks import Answer, Ready, Task, replies, tasks
+from nodes.helpers.tasks import Answer, Connected, Ready, Task, replies, tasks
+from nodes.mirror.work import process
 from nodes.storage.sqlite_view import StoreView
 from nodes.wire.frames import encode_frame
 
 MOST_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
+MOST_PROCESS_BYTES = 1 << 30  # the same for the whole process
 STORES_OPEN = 8
+NICENESS = 5  # so that several busy helpers leave the node a good share of the CPU
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def serve(channel: socket.socket) -> None:
+    os.nice(NICENESS)
     apsw.hard_heap_limit(MOST_BYTES)
+    resource.setrlimit(resource.RLIMIT_DATA, (MOST_PROCESS_BYTES, MOST_PROCESS_BYTES))
     worker = Worker()
-    channel.sendall(encode_frame(replies.encode(Ready(os.getpid()))))
+
+    def send(reply: Ready | Connected | Answer) -> None:
+        channel.sendall(encode_frame(replies.encode(reply)))
+
+    process.on_connected = lambda pid: send(Connected(pid))
+    send(Ready(os.getpid()))
     while (body := _read_frame(channel)) is not None:
-        channel.sendall(encode_frame(replies.encode(worker.answer(body))))
+        send(worker.answer(body))
 
 
 class Worker:
@@ -48,8 +59,6 @@ class Worker:
         except ReplicaStopped as error:
             words = f"the replica's file could not be read ({error}); nothing happened"
             return Answer(error=Unavailable(words).info)
-        except MemoryError as error:
-            return Answer(error=fault(error).info)
         except Exception as error:
             return Answer(error=fault(error).info)
 

@@ -10,12 +10,17 @@ import msgspec
 from nodes.core.comparison import DigestRows
 from nodes.core.engine import Evaluator
 from nodes.core.txn.evaluated import MAX_BYTES
-from nodes.core.work import Evaluate, PlanStatements, ReadRows
+from nodes.core.work import Evaluate, ReadRows
 from nodes.errors import ErrorInfo, TooLarge
 from nodes.json_values import large_as_text
+from nodes.mirror import conversion, definitions, evaluation
+from nodes.mirror.work import PlanStatements, WarmUp
 from nodes.requests import Result
 from nodes.sql.bound import Bound
-from nodes.sql.schema import ShardRows
+from nodes.sql.gather.constraints import Check
+from nodes.sql.gather.pages import NextRows
+from nodes.sql.gather.steps import Again, Compute, Cut, Follow, Locate
+from nodes.sql.schema import TABLE, ShardRows
 from nodes.storage.merge import results_of
 from nodes.storage.sqlite_view import StoreView
 from nodes.wire.codec import Codec
@@ -53,7 +58,11 @@ class MeasureTables(msgspec.Struct, array_like=True, tag="measure"):
     shard: str
 
     def run(self, evaluator: StoreView) -> list[TableSize]:
-        sizes = [TableSize(table.name, self.shard, *evaluator.size_of(table)) for table in evaluator.tables()]
+        sizes = [
+            TableSize(table.name, self.shard, *evaluator.size_of(table))
+            for table in evaluator.tables()
+            if table.kind == TABLE or table.is_stored_index
+        ]
         return sorted(sizes, key=lambda size: -size.bytes)[:TABLES_MEASURED]
 
 
@@ -64,11 +73,20 @@ class Task(msgspec.Struct, array_like=True, tag="task"):
     """Asks for `work` on the store at `path`, which is "" if no store is needed."""
 
     path: str
-    work: ReadRows | Evaluate | PlanStatements | MergeRows | DigestRows | MeasureTables
+    work: (
+        ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | Locate | Follow | Again | Cut
+        | Compute | NextRows | Check | evaluation.Evaluate | definitions.PlanChange | conversion.Convert | WarmUp
+    )  # fmt: skip
 
 
 class Ready(msgspec.Struct, array_like=True, tag="ready"):
     """A new helper reports its process id."""
+
+    pid: int
+
+
+class Connected(msgspec.Struct, array_like=True, tag="connected"):
+    """A helper reports the id of its new process in the private PostgreSQL."""
 
     pid: int
 
@@ -85,7 +103,7 @@ class Answer(msgspec.Struct, array_like=True, tag="answer"):
 
 
 tasks: Codec[Any] = Codec(Task)
-replies: Codec[Any] = Codec(Ready | Answer)
+replies: Codec[Any] = Codec(Ready | Connected | Answer)
 
 
 def task_frame(task: Task) -> bytes:

@@ -18,8 +18,7 @@ from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.placement import SYSTEM
 from nodes.reports.activity import REPLICA_RENEWED, REPLICA_STOPPED
 from nodes.runtime.messages import Anew, encode_record
-from nodes.sql.plan import SYSTEM_TABLES
-from nodes.sql.schema import CreateTable
+from nodes.sql.schema import SYSTEM_TABLE, CreateTable
 
 AGAIN_TICKS = 40
 
@@ -88,11 +87,10 @@ class Builder:
 
 def _create_system_tables(store: Store) -> None:
     engine = cast(Engine, store)
-    if engine.table(SYSTEM_TABLES[0].id) is None:
+    if engine.table(SYSTEM_TABLE.id) is None:
         engine.begin()
         try:
-            for table in SYSTEM_TABLES:
-                engine.define(CreateTable(table), 0)
+            engine.define(CreateTable(SYSTEM_TABLE), 0)
             engine.commit()
         except Exception:
             engine.rollback()

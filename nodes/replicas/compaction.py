@@ -14,11 +14,12 @@ is released only after the records that replace it are durable. See docs/archite
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
 
+from nodes.core.txn.shard import Shard
 from nodes.errors import Corrupt, SyncFailed
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.runtime.messages import NODE_CODE, Anew, Boundaries, Boundary, decode_record, encode_record
@@ -36,7 +37,7 @@ class Compaction:
     """The driver calls `tick` every tick, and `records` in every turn after draining the logs. `boundaries` come from
     the journal. Without them, no segment could be released until the logs had dropped all recovered entries."""
 
-    def __init__(self, driver: LocalNode, own_records: list[bytes], boundaries: list[Boundary]) -> None:
+    def __init__(self, driver: LocalNode, own_records: Callable[[], list[bytes]], boundaries: list[Boundary]) -> None:
         self.driver = driver
         self.released = 0  # segments
         self._own_records = own_records  # the node's own records, which the journal must always contain
@@ -61,7 +62,8 @@ class Compaction:
 
     def _look(self) -> None:
         """Compacts the logs that are ready, and syncs the store that has waited longest."""
-        waiting = [group for group in self.driver.groups.values() if not group.stopped and not self._compacts(group)]
+        running = [group for group in self.driver.groups.values() if not group.stopped]
+        waiting = [group for group in running if not self._compacts(group) or self._spills(group)]
         if waiting and not self._is_syncing:
             self._sync(min(waiting, key=lambda group: group.sync_begun_at))
 
@@ -79,6 +81,13 @@ class Compaction:
             group.grown_bytes = 0
             self.driver.wake()
         return group.synced_slot >= slot
+
+    def _spills(self, group: Replica) -> bool:
+        """Returns whether the store needs a sync because of a large transaction. Otherwise SQLite would checkpoint its
+        many pages on the event loop (measured: 80 ms for each shard, and all shards at about the same time)."""
+        if not isinstance(group.machine, Shard) or not group.machine.state.spilled:
+            return False
+        return group.applied_slot > group.synced_slot and self.driver.now - group.sync_begun_at >= LOOK_TICKS
 
     def _kept(self, group: Replica, held: int) -> int | None:
         """Returns how many applied entries the log should keep, or None if no compaction is due."""
@@ -174,7 +183,7 @@ class Compaction:
         if self._writing is None or self._is_written:
             return []
         self._is_written = True
-        found = [*self._own_records, _record_of(self._after(self._writing))]
+        found = [*self._own_records(), _record_of(self._after(self._writing))]
         found += self.driver.placement.records()
         for code, group in self.driver.groups.items():
             is_anew = self._needs(group, self._writing)

@@ -130,6 +130,6 @@ class Comparison:
 
 
 def _part_of(table: TableDef, after: list[Any]) -> TablePart:
-    keys = [table.columns[at].name for at in table.primary_key]
-    columns = [column.name for column in table.columns if column.name not in keys]
+    keys = [table.columns[at].physical for at in table.primary_key]
+    columns = [column.physical for column in table.columns if column.physical not in keys]
     return TablePart(table.id, table.physical, columns, keys, after)

@@ -60,7 +60,7 @@ class _Held(NamedTuple):
 
 
 class Driver:
-    """`records` holds the journal's records by group code, and `own_records` the node's own encoded records."""
+    """`records` holds the journal's records by group code, and `own_records()` returns the node's own ones."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Driver:
         log: logging.Logger,
         timing: Timing | None = None,
         constants: Constants | None = None,
-        own_records: Sequence[bytes] = (),
+        own_records: Callable[[], list[bytes]] = list,
         boundaries: Sequence[Boundary] = (),
     ) -> None:
         self.node, self.boot = node, boot
@@ -111,7 +111,7 @@ class Driver:
         for name in self.placement.held(records):
             self.builder.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
-        self.compaction = Compaction(self, list(own_records), list(boundaries))
+        self.compaction = Compaction(self, own_records, list(boundaries))
 
     @property
     def is_ready(self) -> bool:
@@ -119,6 +119,10 @@ class Driver:
         system = self.groups.get(ids.group_code(SYSTEM))
         is_founder = self.node in self.placement.founded[SYSTEM]
         return system is not None and (is_founder or system.applied_slot > 0) and not system.log.lacks_store
+
+    @property
+    def is_upgraded(self) -> bool:
+        return self.network.is_upgraded
 
     def add_replica(self, name: str, store: Store, records: list[Any], damage: str) -> None:
         """Starts a replica from its store and its journal records. `damage` says why it has lost its last store."""
@@ -213,9 +217,10 @@ class Driver:
         self.world.in_thread(job, answered)
 
     def work(self, work: Work, user: int, deadline: int, then: Then) -> Callable[[], None]:
-        system = self.groups[ids.group_code(SYSTEM)]
-        if system.why_stopped:
-            words = f"n{self.node} cannot work on this now ({SYSTEM}: {system.why_stopped}); nothing happened"
+        system = self.groups.get(ids.group_code(SYSTEM))
+        if system is None or system.why_stopped:
+            why = "it has no replica" if system is None else system.why_stopped  # as when it joins or leaves
+            words = f"n{self.node} cannot work on this now ({SYSTEM}: {why}); nothing happened"
             self.world.call_soon(lambda: then(None, Unavailable(words)))
             return lambda: None
         return system.work(work, user, max(1, deadline - self.now) * TICK_MS, then)

@@ -1,7 +1,8 @@
 """Connects one replica's log with its state machine. It is the machine's `Host`, and applies the log's effects.
 
 Nothing waits for a follower to apply entries, so it collects them until the next tick. Batches are cheaper, and
-follower reads then flush the store at most once per tick.
+follower reads then flush the store at most once per tick. It applies only one spill of a large transaction in each
+turn of the event loop, however far it is behind.
 
 *Invariants*: the machine leads once the leader's first own entry is applied. When the log changes its epoch or leader,
 the machine stops leading before it sees another message. It proposes only in the epoch that it serves.
@@ -19,6 +20,7 @@ from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, Machine
 from nodes.core.membership import MARK, Configuration, Members, decode_members, newer
 from nodes.core.replicated_log import TICK_MS, LogEffects, NotLeader, Point, ReplicatedLog
+from nodes.core.txn.entries import is_spill
 from nodes.core.work import DamageMet, Then, Work
 from nodes.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError
 from nodes.ids import node_name
@@ -109,6 +111,10 @@ class Group:
     @property
     def leader(self) -> int:
         return self.log.leader or 0
+
+    @property
+    def is_upgraded(self) -> bool:
+        return self.driver.is_upgraded
 
     def propose(self, data: bytes) -> bool:
         try:
@@ -342,8 +348,7 @@ class Group:
         if effects.entries or self._is_apply_due:
             self._waiting += effects.entries
             if self._must_apply():
-                entries, self._waiting, self._is_apply_due = self._waiting, [], False
-                self._apply(entries)
+                self._apply(self._take_waiting())
         for token, confirmed in effects.reads:
             then = self._confirms.pop(token, None)
             if then is not None:
@@ -352,6 +357,21 @@ class Group:
     def _must_apply(self) -> bool:
         """A leader applies at once because answers wait for it, and `s0` because every node reads the catalog."""
         return self._is_apply_due or self.log.leads or self.group == "s0" or len(self._waiting) >= FOLLOWER_BATCH
+
+    def _take_waiting(self) -> list[Entry]:
+        """Returns the entries to apply now. A serving leader takes all, because its reads depend on them."""
+        waiting, self._is_apply_due = self._waiting, False
+        ends = () if self.served_epoch else (at for at, entry in enumerate(waiting, 1) if is_spill(entry.data))
+        end = next(iter(ends), len(waiting))
+        self._waiting = waiting[end:]
+        if self._waiting:
+            self.driver.world.call_soon(self._apply_more)
+        return waiting[:end]
+
+    def _apply_more(self) -> None:
+        self._is_apply_due = bool(self._waiting)
+        self._touch()
+        self.driver.wake()
 
     def _apply(self, entries: list[Entry]) -> None:
         self.machine.apply(entries)

@@ -12,7 +12,7 @@ from nodes.gateway.surroundings import Surroundings
 from nodes.requests import Shard, Table, TableColumn
 from nodes.sql.keys import slots_of_shard
 from nodes.sql.schema import ColumnDef, TableDef
-from nodes.sql.types import DECODE
+from nodes.sql.types import to_client
 from nodes.wire.protocol import AskTables
 
 MOST_TABLES = 500
@@ -42,15 +42,21 @@ def _shard(name: str, slots: list[tuple[int, int]], around: Surroundings) -> Sha
 
 def _table(table: TableDef) -> Table:
     names = [column.name for column in table.columns]
-    columns = [_column(column) for column in table.columns]
-    primary_key = [names[at] for at in table.primary_key]
-    shard_by = [names[at] for at in table.shard_by]
+    columns = [_column(table.columns[at]) for at in table.visible]
+    primary_key, shard_by = (
+        [] if table.has_hidden_key else [names[at] for at in key] for key in (table.primary_key, table.shard_by)
+    )
     return Table(table.name, table.version, columns, primary_key, shard_by, [check.name for check in table.checks])
 
 
 def _column(column: ColumnDef) -> TableColumn:
-    default = None if column.default_is_now else column.default
-    if default is not None and column.type in DECODE:
-        default = DECODE[column.type](default)
-    nullable = not column.not_null
-    return TableColumn(column.name, column.type, nullable, column.has_default, default, column.default_is_now)
+    default = None if column.default_is_now else to_client(column.type, column.default)
+    return TableColumn(
+        column.name,
+        column.type,
+        not column.not_null,
+        column.has_default or bool(column.default_sql),
+        default,
+        column.default_is_now,
+        column.default_sql,
+    )

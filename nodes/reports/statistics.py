@@ -8,6 +8,7 @@ It closes a period every ten seconds and keeps the last few, until the Celery wo
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.refusals import TableOf, key_values
 from nodes.runtime.messages import LockWaited
 from nodes.sql.bound import Bound
+from nodes.sql.schema import Fragment
 from nodes.workload import OTHER_STATEMENTS, KeyCounts, Period, ShardCounts, StatementCounts
 
 PERIOD_TICKS, PERIODS_KEPT, PERIODS_IN_AN_ANSWER = 200, 30, 6
@@ -46,7 +48,8 @@ class Statistics:
             counts.total_s += max(seconds, 0.0) / len(bounds)
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
-            self._count_places(bound)
+            if bound.call is None:
+                self.touched(bound.fragments.items())
 
     def aborted(self, bounds: list[Bound], user: int) -> None:
         for bound in bounds:
@@ -80,8 +83,9 @@ class Statistics:
             counts = self._statements.setdefault(text, StatementCounts(text))
         return counts
 
-    def _count_places(self, bound: Bound) -> None:
-        for shard, fragment in bound.fragments.items():
+    def touched(self, fragments: Iterable[tuple[int, Fragment]]) -> None:
+        """Counts one statement for the table and the keys of each fragment, on the shard with that number."""
+        for shard, fragment in fragments:
             if not shard or not fragment.tables:
                 continue
             place = (fragment.tables[0][0], shard)

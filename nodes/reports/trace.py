@@ -23,7 +23,7 @@ from nodes import ids
 from nodes.core.paxos.ballots import node_of
 from nodes.core.txn import messages, steps
 from nodes.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, Step, Transaction
-from nodes.sql.bound import Bound
+from nodes.sql.schema import Fragment
 
 LOCKS_KEPT, CANARIES_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
 RING_EVENTS = RING_NOTES = 10_000
@@ -77,9 +77,9 @@ class Record:
         self.elsewhere: list[Step] = []
         self.locks: list[int] = []  # hashes of (table, key), so that a search finds keys although no value is kept
 
-    def add_locks(self, bounds: list[Bound]) -> None:
-        for bound in bounds:
-            for fragment in bound.fragments.values():
+    def add_locks(self, parts: dict[str, list[Fragment]]) -> None:
+        for fragments in parts.values():
+            for fragment in fragments:
                 for lock in fragment.locks:
                     if len(self.locks) >= LOCKS_KEPT:
                         return

@@ -121,6 +121,7 @@ def _locks(group: Group, participant: Participant) -> list[Locks]:
     waits = {txn: table.blocker_of(txn) for txn in islice(group.lock_waits.waiters, LISTED_OF_A_SHARD)}
     listed = [*waits, *(wait[0] for wait in waits.values() if wait)]
     listed += [*islice(participant.active, LISTED_OF_A_SHARD), *islice(participant.state.prepared, LISTED_OF_A_SHARD)]
+    listed += islice(participant.state.spilled, LISTED_OF_A_SHARD)
     found = []
     for txn in dict.fromkeys(listed):
         held = table.held_by(txn)

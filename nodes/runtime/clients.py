@@ -19,7 +19,7 @@ from nodes.gateway.questions import deadline_after
 from nodes.network.connection import Connection
 from nodes.reports import listing, notes
 from nodes.reports.survey import Survey, not_founded
-from nodes.requests import VALUES, Reply, Statement
+from nodes.requests import Reply, Statement, are_values
 from nodes.runtime.load import Load
 from nodes.runtime.messages import answers
 from nodes.wire.ages import Ages
@@ -290,7 +290,7 @@ def _has_values(connection: Connection, number: int, statements: list[Statement]
     encodes them again. Measured: 0.35 µs per statement with parameters, half the cost of decoding it."""
     for place, statement in enumerate(statements):
         params = statement.params
-        if params and not VALUES.issuperset(map(type, params.values() if isinstance(params, dict) else params)):
+        if params and not are_values(params.values() if isinstance(params, dict) else params):
             words = "a parameter is of a type that no column has; nothing happened"
             _send(connection, Failed(number, BadRequest(words, sqlstate="22P02", statement=place).info))
             return False

@@ -17,6 +17,7 @@ from nodes.core.paxos import messages as paxos
 from nodes.core.raft import messages as raft
 from nodes.core.roster import Order
 from nodes.core.txn import messages as txn
+from nodes.core.upgrade import Upgrading
 from nodes.errors import ErrorInfo
 from nodes.metrics.samples import Sample
 from nodes.requests import Commits, Decision, Reply, Result, Step, Transaction
@@ -241,12 +242,12 @@ NodeQuestion = (
     AskNodeStatus | NodeStatusIs | AskNodeTransactions | NodeTransactionsAre | AskNodeTrace | NodeTraceIs
     | AskNodeDoubts | NodeDoubtsAre | AskNodeCommits | NodeCommitsAre | AskNodeMetrics | NodeMetricsAre
     | HandOver | LedBy | MembersAre | CarryOut | RosterIs | Relay | Relayed | AskGateway | GatewayTells
-    | WorkloadQuestion | WorkloadIs | LockWaited
+    | WorkloadQuestion | WorkloadIs | LockWaited | Upgrading
 )  # fmt: skip
 NodeMessage = (
     raft.Message | paxos.Message | txn.Message | transfer.Message | comparison.Message | founding.Message | NodeQuestion
 )
-Record = raft.Record | paxos.Record | founding.Record | Boundaries | Anew | Left
+Record = raft.Record | paxos.Record | founding.Record | Boundaries | Anew | Left | Upgrading
 
 LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing.get_args(paxos.Message))
 TAKE_OVERS: frozenset[type] = frozenset((raft.TimeoutNow, paxos.TakeOver))  # "lead in my place"

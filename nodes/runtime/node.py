@@ -20,9 +20,10 @@ from pathlib import Path
 from typing import Any
 
 from nodes.core.engine import Store
-from nodes.core.founding import Boot, Founder, Founding, Here, Incarnation, Open, Opened
+from nodes.core.founding import Boot, Founder, Founding, Here, Incarnation, Open, Opened, Stranger
 from nodes.core.membership import Members, Roster, facts_of
 from nodes.core.replicated_log import TICK_MS
+from nodes.core.upgrade import BOUND, Upgrade, Upgrading
 from nodes.helpers.nursery import Nursery
 from nodes.metrics.endpoint import Endpoint
 from nodes.metrics.samples import Sample
@@ -52,6 +53,7 @@ from nodes.wire.vocabulary import can_answer
 HAND_OVER_S = 1.0
 MUST_NOT_RUN = 3  # the exit status of a node that no longer belongs to its cluster
 REMOVED = "was removed from its cluster: it exits, and its data is no longer needed"
+TOO_OLD = Stranger(f"this cluster writes the formats of txstore {VERSION}: upgrade this node")
 TICKS_A_SECOND = 1000 // TICK_MS
 DISK_TICKS = 5
 
@@ -118,7 +120,7 @@ class Node:
         own: dict[type, Any] = {type(record): record for record in self._records.pop(NODE_CODE, [])}
         new: list[Any] = []
         if Incarnation not in own:
-            new.append(Incarnation(secrets.token_bytes(16)))
+            new += [Incarnation(secrets.token_bytes(16)), Upgrading(BOUND)]
         new.append(Boot(own[Boot].number + 1 if Boot in own else 1))
         own.update({type(record): record for record in new})
         for record in new:
@@ -133,6 +135,7 @@ class Node:
         self._boot: int = own[Boot].number
         self._incarnation: bytes = own[Incarnation].incarnation
         self._boundaries: list[Boundary] = own[Boundaries].known if Boundaries in own else []
+        self._upgrade = Upgrade(own.get(Upgrading, Upgrading()), lambda: self._transport.peers(), self.tell, self._save)
         return Founder(
             me=self.config.node,
             nodes=tuple(sorted(self.config.nodes)),
@@ -140,7 +143,8 @@ class Node:
             founding=founding,
             is_open=Opened in own,
             draw=self._draw,
-            send=lambda node, message: self.send(node, [(NODE_CODE, message)]),
+            # The step of the upgrade goes first, so that a new cluster is upgraded before it opens.
+            send=lambda node, message: self.send(node, [(NODE_CODE, self._upgrade.reached), (NODE_CODE, message)]),
             save=self._save,
             opened=self._open,
             refused=self._refused,
@@ -192,21 +196,27 @@ class Node:
             network=self,
             log=log,
             constants=self.config.constants,
-            own_records=self._own_records(founding),
+            own_records=lambda: self._own_records(founding),
             boundaries=self._boundaries,
         )
         log.info("n%d takes part in cluster %s (boot %d)", self.config.node, founding.cluster_id.hex(), self._boot)
 
     def _own_records(self, founding: Founding) -> list[bytes]:
         """Returns the node's own records, which must survive when old journal segments are deleted."""
-        own = (Incarnation(self._incarnation), Boot(self._boot), founding, Opened())
+        own = (Incarnation(self._incarnation), Boot(self._boot), founding, Opened(), *self._upgrade.records())
         return [encode_record((NODE_CODE, record)) for record in own]
 
     # -- the driver's Network interface
 
+    @property
+    def is_upgraded(self) -> bool:
+        return self._upgrade.is_upgraded
+
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
         known = self._transport.other_versions.get(peer)
-        if known is not None:
+        if known is not None and self.is_upgraded and not can_answer(known, Upgrading()):
+            items = [(NODE_CODE, TOO_OLD)]
+        elif known is not None:
             items = [item for item in items if item[1].__struct_config__.tag in known]
         if self._transport.is_connected(peer):
             for payload in payloads(items):
@@ -255,7 +265,9 @@ class Node:
         is_informed = self.driver is not None and self.driver.placement.roster_slot > 0
         if isinstance(message, Open) and not is_informed and facts_of(message.roster, self.number) is not None:
             self.on_roster(message.roster)  # comes from the node that admitted this one; s0 will send updates
-        if not self._survey.receive(peer, message):
+        if isinstance(message, Upgrading):
+            self._upgrade.receive(peer, message)
+        elif not self._survey.receive(peer, message):
             self._founder.receive(peer, message)
 
     def _on_peer_up(self, peer: int) -> None:
@@ -271,6 +283,7 @@ class Node:
 
     def _tick(self, place: int) -> None:
         self._ticks += 1
+        self._upgrade.tick(self._ticks)
         self._founder.tick(self._ticks)
         if self.driver is not None and not self.driver.groups and self._ticks % TICKS_A_SECOND == 0:
             self._founder.ask()  # discovers more nodes, because any of them may announce the members of s0
@@ -326,6 +339,7 @@ class Node:
             "node": self.config.node,
             "cluster_id": founding.cluster_id.hex() if founding else "",
             "version": VERSION,
+            "upgraded": self.is_upgraded,
             "boot": self._boot,
             "ready": self.driver is not None and self.driver.is_ready,
             "waiting": self._waiting(),

@@ -21,8 +21,8 @@ def serve(config: Config) -> int:
         log.critical("n%d %s", config.node, REMOVED)
         return MUST_NOT_RUN
     gc.disable()  # startup creates only long-lived objects
-    nursery = Nursery()  # before this process has threads
     try:
+        nursery = Nursery()  # before this process has threads
         with ExitStack() as behind, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
 
             async def run() -> int:

@@ -20,6 +20,9 @@ from nodes.errors import StoreError
 from nodes.helpers.nursery import Nursery
 from nodes.helpers.pool import Helpers
 from nodes.helpers.tasks import Task
+from nodes.mirror.work import WarmUp
+
+WARM_UP_MS = 60_000
 
 
 class World(Protocol):
@@ -69,6 +72,10 @@ class JournalWriter(Protocol):
 class Network(Protocol):
     """The driver sends through this interface: one list of (target code, message) per peer and turn."""
 
+    @property
+    def is_upgraded(self) -> bool:
+        """Returns whether all nodes have bound themselves to this version (nodes/core/upgrade.py)."""
+
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None: ...
 
     def flush(self) -> None: ...
@@ -87,6 +94,7 @@ class RealWorld:
         self._loop = loop
         self._threads = ThreadPoolExecutor(max_workers=2, thread_name_prefix="stores")
         self.helpers = Helpers(nursery, loop)
+        self.work(None, WarmUp(), 0, WARM_UP_MS, lambda found, error: None)
 
     def clock_ms(self) -> int:
         return time.time_ns() // 1_000_000

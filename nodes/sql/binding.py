@@ -1,67 +1,55 @@
 """Binds a plan to its parameters and returns the shards' fragments. Every statement takes this hot path.
 
-Binding checks the parameters, picks the shards and lists the locks; the plan has precomputed the rest. The *pool* of a
-statement holds its parameter values and then the plan's constants. A plan refers to values by their position in it.
+Binding checks the parameters, picks the shards and lists the locks; the plan has precomputed the rest (plan.py).
 
 *Invariants*: only `nodes.sql.keys` maps keys to shards. A key that contains NULL matches no row and is not locked.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
-from itertools import product
-from math import prod
-from typing import Any, Protocol
+from functools import lru_cache
+from itertools import chain, product
+from typing import Any
 
-from nodes.errors import BadRequest
-from nodes.requests import Column, Params, Value
-from nodes.sql import keys
-from nodes.sql.bound import Bound, Decoded
-from nodes.sql.schema import BYTEA, Lock, TableDef
-from nodes.sql.types import DECODE, ENCODE, encode_bytea
+from nodes.errors import BadRequest, ConstraintViolation, TooLarge
+from nodes.requests import Params, Value
+from nodes.sql import keys, types
+from nodes.sql.bound import Bound, Call, Merge
+from nodes.sql.patience import check_copies
+from nodes.sql.plan import Insert, Plan, Route, Search, Texts
+from nodes.sql.schema import BYTEA, CATALOG_TABLE, SKIP_LOCKED, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.text import MAX_PARAMETERS
+from nodes.sql.values.functions import evaluate
 
 MAX_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
 MAX_COMBINED = 100  # the same limit for combinations of several lists, where a short text can name many keys
+_MAX = (1 << 63) - 1
 
 
-def decoded(columns: Sequence[Column]) -> Decoded:
-    return tuple([i for i, column in enumerate(columns) if column.type in DECODE])
-
-
-class Plan(Protocol):
-    """A statement that was parsed, typed and planned; it may be bound any number of times.
-
-    `kind` is "select", "insert", "update", "delete" or "ddl".
-    """
-
-    kind: str
-    reads_only: bool
-    columns: tuple[Column, ...]
-    table: TableDef | None
-    arguments: Arguments
-
-    def bind(self, statement_number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0) -> Bound:
-        """Returns the fragments for `shards` user shards. `now` is the transaction's time in microseconds since 1970.
-        Raises BadRequest for missing or invalid parameters."""
+def snapshot_of(table: TableDef, ts_parameter: int) -> str:
+    """Returns a subquery for the table as of the timestamp in parameter `?ts_parameter`."""
+    columns, ts = ", ".join([column.sql for column in table.columns]), f"?{ts_parameter}"
+    current = f"SELECT {columns} FROM {table.physical} WHERE _ts <= {ts}"
+    history = f"SELECT {columns} FROM {table.physical}__history WHERE _ts <= {ts} AND _end > {ts}"
+    return f"({current} UNION ALL {history})"
 
 
 class Arguments:
-    """Checks a statement's parameters. With `uses_now`, the transaction's time is appended as one more."""
+    """Checks a statement's parameters, and appends the transaction's time as one more."""
 
-    __slots__ = ("encoders", "names", "uses_now", "has_bytes")
+    __slots__ = ("encoders", "names", "has_bytes")
 
-    def __init__(self, types: Sequence[str], names: list[str] | None, uses_now: bool = False) -> None:
-        self.encoders: list[Callable[[Value], Value]] = [ENCODE[name] for name in types]
+    def __init__(self, parameters: Sequence[str], names: list[str] | None) -> None:
+        self.encoders: list[Callable[[Value], Value]] = [types.encoder(name) for name in parameters]
         self.names = names
-        self.uses_now = uses_now
-        self.has_bytes = BYTEA in types
+        self.has_bytes = BYTEA in parameters
 
     def refuse_base64(self, params: Params) -> None:
         """Raises BadRequest if a BYTEA parameter is a string, which is allowed only in JSON requests."""
         given = [params.get(name) for name in self.names or ()] if isinstance(params, dict) else params
         for encode, value in zip(self.encoders, given, strict=False):
-            if encode is encode_bytea and type(value) is str:
+            if encode is types.encoder(BYTEA) and type(value) is str:
                 raise BadRequest("a parameter of type bytea takes bytes, not a text", sqlstate="22P02")
 
     def values(self, params: Params, now: int) -> list[Value]:
@@ -76,8 +64,7 @@ class Arguments:
             sqlstate = "42P02" if len(params) < len(self.encoders) else "08P01"
             raise BadRequest(f"{len(params)} parameters given, {len(self.encoders)} needed", sqlstate=sqlstate)
         values = [encode(value) for encode, value in zip(self.encoders, params, strict=True)]
-        if self.uses_now:
-            values.append(now)
+        values.append(now)
         return values
 
     def _named(self, params: Params) -> list[Value]:
@@ -136,10 +123,8 @@ class ByKey:
 
     __slots__ = ("every_shard", "intention", "keys", "mode", "none", "parts", "point", "single", "table")
 
-    def __init__(
-        self, table: TableDef, named: Sequence[int], depth: int, parts: list[list[int]], intention: str, mode: str
-    ) -> None:
-        """`parts` holds, for each named column, the pool positions of its possible values."""
+    def __init__(self, table: TableDef, route: Route) -> None:
+        named, depth, parts, intention, mode = route.named, route.depth, route.parts, route.intention, route.mode
         self.point = depth == len(table.primary_key)
         self.every_shard = not set(table.shard_by) <= set(named)
         self.keys = Keys(table, named, depth)
@@ -154,7 +139,9 @@ class ByKey:
             values: Sequence[Value] = [pool[i] for i in self.single]
             return {1: [self.none]} if None in values else self._targets(values, shards)
         found: dict[int, dict[bytes, Lock]] = {}
-        for values in product(*([pool[i] for i in part] for part in self.parts)):
+        combinations = list(product(*([pool[i] for i in part] for part in self.parts)))
+        check_copies(chain.from_iterable(combinations))
+        for values in combinations:
             if None not in values:
                 for shard, locks in self._targets(values, shards).items():
                     found.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
@@ -183,71 +170,146 @@ class OneShard:
         return {self.shard: self.locks}
 
 
-Route = ByKey | OneShard
+class SearchBinder:
+    """Binds a SELECT, an UPDATE or a DELETE. All its shards get the same SQL."""
+
+    def __init__(self, plan: Plan, search: Search, merge: Merge) -> None:
+        self._plan, self._search, self._merge = plan, search, merge
+        self._writes = plan.kind != "select"
+        table = search.table
+        self._tables = [] if table is None else [(table.id, table.version)]
+        self.route: ByKey | OneShard = OneShard(1, [])
+        if table is not None and search.route is not None:
+            is_catalog = table.id == CATALOG_TABLE
+            self.route = OneShard(0, [Lock(table.id, b"", "S")]) if is_catalog else ByKey(table, search.route)
+
+    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> Bound:
+        search, merge = self._search, self._merge
+        pool = values + search.constants if search.constants else values
+        targets = self.route.targets(pool, shards)
+        texts = search.whole if len(targets) == 1 else search.partial
+        limit, offset = -1, 0
+        if search.bounds is not None:
+            limit, offset = _bounds(search.bounds, pool)
+            values = [*values, limit, offset]
+        if len(targets) > 1 and search.merged.current:
+            merge = Merge(merge.decode, search.merged.current, search.names, values[: search.merged.values])
+            if search.bounds is not None:
+                values = [*values[:-2], limit if limit < 0 else min(limit + offset, _MAX), 0]
+        values, rows = values[: texts.values], search.locking
+        if rows is not None and rows.wait == SKIP_LOCKED:  # the shard itself finds the free rows
+            rows = RowLocks(rows.mode, rows.wait, rows.keys, limit)
+            targets = {shard: [lock for lock in locks if not lock.key] for shard, locks in targets.items()}
+        fragments = {shard: self._fragment(number, texts, values, locks, rows) for shard, locks in targets.items()}
+        return Bound(self._plan.kind, fragments, merge, self._plan.columns, expect_rows)
+
+    def _fragment(self, number: int, texts: Texts, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
+        sql, point = texts.current, self.route.point
+        snapshot = texts.snapshot if rows is None else ""
+        return Fragment(
+            number, sql, values, self._tables, locks, self._writes, snapshot, None, -1, -1, point, rows, texts.condition
+        )
 
 
-class Pool:
-    """Collects the constants of a plan, which are numbered after its parameters."""
-
-    def __init__(self, parameters: int) -> None:
-        self.parameters = parameters
-        self.constants: list[Value] = []
-
-    def position(self, source: Any) -> int:
-        """Returns the pool position of a parameter or constant (a `Typed` with `is_source`)."""
-        if source.parameter >= 0:
-            return int(source.parameter)
-        self.constants.append(source.constant)
-        return self.parameters + len(self.constants) - 1
+def _bounds(positions: tuple[int, int], pool: list[Value]) -> tuple[int, int]:
+    """Returns (LIMIT or -1, OFFSET). Raises 2201W or 2201X for a negative value."""
+    limit = pool[positions[0]] if positions[0] >= 0 else None
+    offset = pool[positions[1]] if positions[1] >= 0 else None
+    if offset is not None and offset < 0:
+        raise BadRequest("OFFSET must not be negative", sqlstate="2201X")
+    if limit is not None and limit < 0:
+        raise BadRequest("LIMIT must not be negative", sqlstate="2201W")
+    return -1 if limit is None else limit, offset or 0
 
 
-_QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
-_NUMBERED = re.compile(r"\?(\d+)")
+class InsertBinder:
+    """Binds an INSERT. RETURNING gives the rows in the order of VALUES."""
+
+    def __init__(self, plan: Plan, insert: Insert, merge: Merge) -> None:
+        self._plan, self._insert, self._merge = plan, insert, merge
+        self._table = table = insert.table
+        self._keys = Keys(table, table.primary_key, len(table.primary_key))
+        self._tables, self._above = [(table.id, table.version)], Lock(table.id, b"", "IX")
+        self._head = insert_head(table)
+
+    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> Bound:
+        insert, width = self._insert, len(self._table.columns)
+        pool = values + insert.constants
+        for computed in insert.computed:
+            pool += evaluate(computed.current, values[: computed.values])
+        check_copies([pool[at] for sources in insert.rows for at in sources])
+        values_of: dict[int, list[Value]] = {}
+        locks_of: dict[int, dict[bytes, Lock]] = {}
+        order = []
+        for sources in insert.rows:
+            row = [pool[at] for at in sources]
+            path, shard = self._keys.locate(self._key_of(row), shards)
+            locks = self._keys.locks(self._above, path, "IX", "X")
+            locks_of.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
+            order.append((shard, len(values_of.setdefault(shard, [])) // width))
+            values_of[shard] += row
+        fragments = {
+            shard: self._fragment(number, values, rows, list(locks_of[shard].values()))
+            for shard, rows in values_of.items()
+        }
+        merge = self._merge if len(fragments) == 1 else Merge(self._merge.decode, order=order)
+        return Bound("insert", fragments, merge, self._plan.columns, expect_rows)
+
+    def _key_of(self, row: list[Value]) -> list[Value]:
+        table = self._table
+        key = [row[at] for at in table.primary_key]
+        if None in key:
+            words = f'null value in column "{table.columns[table.primary_key[key.index(None)]].name}"'
+            raise ConstraintViolation(
+                f'{words} of relation "{table.name}" violates not-null constraint', sqlstate="23502"
+            )
+        return key
+
+    def _fragment(self, number: int, values: list[Value], rows: list[Value], locks: list[Lock]) -> Fragment:
+        """`rows` holds the values of all rows as one flat list. The parameters of RETURNING come before them."""
+        returning, width = self._insert.returning, len(self._table.columns)
+        if len(rows) + returning.values > MAX_PARAMETERS:
+            raise TooLarge(f"an INSERT of more than {MAX_PARAMETERS} values on one shard: split it")
+        sql = self._head + placeholders(width, len(rows) // width, returning.values) + returning.current
+        return Fragment(number, sql, values[: returning.values] + rows, self._tables, locks, writes=True, point=True)
 
 
-def without_quoted(text: str) -> str:
-    """Removes string literals and quoted names."""
-    return _QUOTED.sub("", text)
+def insert_head(table: TableDef) -> str:
+    return f"INSERT INTO {table.physical} ({', '.join([column.sql for column in table.columns])}) VALUES "
 
 
-def last_parameter(text: str) -> int:
-    """Returns the highest parameter number in the text. The engine requires exactly that many values."""
-    return max((int(number) for number in _NUMBERED.findall(without_quoted(text))), default=0)
+@lru_cache(maxsize=256)
+def placeholders(width: int, rows: int, before: int) -> str:
+    """Returns placeholders such as `(?1, ?2), (?3, ?4)`, numbered from `before + 1`."""
+    groups = (", ".join([f"?{before + row * width + at + 1}" for at in range(width)]) for row in range(rows))
+    return ", ".join([f"({group})" for group in groups])
 
 
-def route(
-    table: TableDef,
-    equalities: dict[int, list[Any]],
-    pool: Pool,
-    writes: bool,
-    changed: Sequence[int] = (),
-    skips: bool = False,
-) -> Route:
-    """Chooses shards and locks. `equalities` maps column positions to the values that WHERE allows.
+class Binder:
+    """Holds a plan together with everything that binding can compute in advance."""
 
-    The statement locks the deepest nodes that it names, or their ancestors if there are too many. If a `changed` column
-    belongs to the key, the row moves, so the lock covers both its old and its new key. A statement that `skips` locked
-    rows does not lock the range that it searches, only each row that it finds.
-    """
-    key = table.primary_key
-    reach = min((key.index(column) for column in changed if column in key), default=len(key))
-    depth = next((at for at, column in enumerate(key[:reach]) if column not in equalities), reach)
-    while not _are_few(key[:depth], equalities):
-        depth -= 1
-    named = list(key[:depth])
-    if all(column in equalities for column in table.shard_by):
-        with_shard = [*named, *(column for column in table.shard_by if column not in named)]
-        named = with_shard if _are_few(with_shard, equalities) else named
-    parts = [[pool.position(source) for source in equalities[column]] for column in named]
-    intention, whole = ("IX", "SIX") if writes else ("IS", "S")
-    if depth == len(key):
-        mode = "X" if writes else "S"
-    else:
-        mode = intention if skips else whole
-    return ByKey(table, named, depth, parts, intention, mode)
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.checked = -1  # the catalog version for which the plan was last found valid
+        self.arguments = Arguments(plan.parameters, plan.names)
+        self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
+        self._merge = Merge(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
+        self.fast: SearchBinder | InsertBinder | None = None
+        if isinstance(plan.fast, Search):
+            self.fast = SearchBinder(plan, plan.fast, self._merge)
+        elif plan.fast is not None:
+            self.fast = InsertBinder(plan, plan.fast, self._merge)
 
-
-def _are_few(named: Sequence[int], equalities: dict[int, list[Any]]) -> bool:
-    """Limits the combinations of values, because every bind enumerates them on the node's event loop."""
-    lists = [len(equalities[column]) for column in named if len(equalities[column]) > 1]
-    return prod(lists) <= (MAX_KEYS if len(lists) < 2 else min(MAX_KEYS, MAX_COMBINED))
+    def bind(self, number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0) -> Bound:
+        """Binds for `shards` user shards. `now` is the transaction's time in microseconds since 1970. Raises
+        BadRequest for missing or invalid parameters."""
+        plan, values = self.plan, self.arguments.values(params, now)
+        if self.fast is not None:
+            bound = self.fast.bind(number, values, shards, expect_rows)
+        else:
+            bound = Bound(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
+        if plan.gathered is not None:
+            bound.call = Call(plan.gathered, values, plan.entries)
+        bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
+        bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
+        return bound

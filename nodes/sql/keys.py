@@ -3,7 +3,7 @@
 *Invariants*:
 - For a given list of types, `encode` is injective and preserves order. Integers sort by value, text and bytes bytewise,
   and false before true. -0.0 equals 0.0, and NaN comes last. Keys never contain NULL.
-- INT and BIGINT encode alike, so a key does not depend on the width of its column.
+- All integers encode alike, so a key does not depend on the width of its column.
 - No encoded value is empty or a prefix of another value of its type. So the encoding of some leading columns is a
   prefix of exactly the keys with those values, and every node of the lock tree has a unique name (b"" is the table).
 """
@@ -18,8 +18,9 @@ from functools import lru_cache
 import xxhash
 
 from nodes.requests import Value
-from nodes.sql.doubles import NAN
-from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DOUBLE, INT, SHARD_SLOTS, TEXT, TIMESTAMPTZ, UUID
+from nodes.sql.schema import BOOLEAN, BYTEA, SHARD_SLOTS, UUID
+from nodes.sql.types import FLOATS, STORED_AS_INTEGERS, TEXTS
+from nodes.sql.values.doubles import NAN
 
 _SIGN = 1 << 63
 
@@ -58,15 +59,14 @@ def _uuid(value: Value) -> bytes:
 
 
 _PARTS: dict[str, Callable[[Value], bytes]] = {
-    INT: _integer,
-    BIGINT: _integer,
-    TEXT: _text,
+    **dict.fromkeys(STORED_AS_INTEGERS, _integer),
+    **dict.fromkeys(TEXTS, _text),
+    **dict.fromkeys(FLOATS, _double),
     BOOLEAN: _boolean,
-    DOUBLE: _double,
     BYTEA: _bytes,
     UUID: _uuid,
-    TIMESTAMPTZ: _integer,
 }
+TYPES = frozenset(_PARTS)  # the types that a key can have
 
 
 Reader = Callable[[bytes], tuple[Value, bytes]]
@@ -98,14 +98,12 @@ def _read_bytes(key: bytes) -> tuple[Value, bytes]:
 
 
 _READERS: dict[str, Reader] = {
-    INT: _fixed(8, _read_integer),
-    BIGINT: _fixed(8, _read_integer),
-    TEXT: _read_text,
+    **dict.fromkeys(STORED_AS_INTEGERS, _fixed(8, _read_integer)),
+    **dict.fromkeys(TEXTS, _read_text),
+    **dict.fromkeys(FLOATS, _fixed(8, _read_double)),
     BOOLEAN: _fixed(1, lambda part: part == b"\1"),
-    DOUBLE: _fixed(8, _read_double),
     BYTEA: _read_bytes,
     UUID: _fixed(16, lambda part: str(uuid.UUID(bytes=part))),
-    TIMESTAMPTZ: _fixed(8, _read_integer),
 }
 
 

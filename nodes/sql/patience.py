@@ -11,10 +11,13 @@ again (nodes/helpers).
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from nodes.errors import TooLarge
+
+COPIED_HERE, MOST_COPIED = 256 << 10, 16 << 20  # bytes; see `check_copies`
 SHORT = 1_000  # total characters or bytes of a call's arguments; measured: no function takes over 1 ms at this size
 
 
@@ -67,3 +70,16 @@ class Patience:
 
 HERE = Patience()
 """The gateway uses this budget to evaluate constant expressions and to merge rows."""
+
+
+def check_copies(values: Iterable[Any]) -> None:
+    """A short statement can repeat a long value in many keys or rows, and each becomes a copy. Raises TakesLong if
+    these are too long for the event loop, and TooLarge if they are too long for any process."""
+    size = 0
+    for value in values:
+        if value.__class__ is str or value.__class__ is bytes:
+            size += len(value)
+    if size > COPIED_HERE and HERE.is_limited:
+        raise TakesLong
+    if size > MOST_COPIED:
+        raise TooLarge(f"the keys or rows that a statement names have over {MOST_COPIED} bytes together: split it")

@@ -1,227 +1,203 @@
-"""Plans a statement once per text and catalog version (docs/architecture/8-sql.md).
+"""Defines plans as plain data, so that a helper process can make them and the node can keep them.
 
-The planner supports CREATE TABLE, ALTER TABLE ADD COLUMN, DROP TABLE, INSERT with VALUES, UPDATE, DELETE, and SELECT
-from at most one table. A statement behaves as in PostgreSQL 15, or is refused with 0A000 and the missing feature.
+PostgreSQL analyses a text once (nodes/mirror/analysis.py). A plan then says how the shards run the statement themselves
+(`fast`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may spare the shards a scan.
 
-*Invariants*: a plan holds no syntax tree, and it records the table version that it was made for.
+A plan refers to values by their position in its *pool*: the parameters, the transaction's time, and its constants.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Sequence
-from typing import Protocol
+from typing import Any
 
-from sqlglot import exp
+import msgspec
 
-from nodes.errors import BadRequest, NotSupported, StoreError
-from nodes.sql import aggregates, calls, casts, operators, precedence
-from nodes.sql.binding import Plan
-from nodes.sql.ddl import SYSTEM_TABLE, DdlPlan, plan_alter, plan_create, plan_drop
-from nodes.sql.expressions import only
-from nodes.sql.inserts import plan_insert
-from nodes.sql.names import identifier, syntax_error
-from nodes.sql.normalize import normalized
-from nodes.sql.parse import Parsed, parse
-from nodes.sql.schema import TableDef
-from nodes.sql.select import plan_select
-from nodes.sql.targets import table_name
-from nodes.sql.typed import mismatch
-from nodes.sql.writes import plan_delete, plan_update
+from nodes.requests import Column
+from nodes.sql.schema import WAIT, ForeignKey, RowLocks, TableDef
 
-__all__ = ["SYSTEM_TABLES", "Catalog", "Plan", "PlanCache", "is_well_formed", "plan"]
-
-SYSTEM_TABLES = (SYSTEM_TABLE,)
-
-# Importing these modules registered the translators of all expressions.
-_LANGUAGE = (operators, casts, calls, aggregates)
+# -- the fast path
 
 
-class Catalog(Protocol):
-    """Looks up tables at one catalog version. Every schema change increments the version."""
+class Route(msgspec.Struct, array_like=True):
+    """Says which nodes of the lock tree a statement names, and so which shards it needs.
 
-    version: int
+    `named` lists the first `depth` columns of the primary key, and then the other columns of the shard key if they are
+    known. `parts` has the pool positions of each one's values. The nodes get `mode`, and their ancestors `intention`.
+    """
 
-    def table(self, name: str) -> TableDef | None: ...
-
-
-class PastCatalog:
-    """Looks up tables as of a past time. `dropped` lists the tables that have been dropped since."""
-
-    def __init__(self, now: Catalog, dropped: Sequence[TableDef]) -> None:
-        self.version = now.version
-        self._now = now
-        self._dropped = {table.name: table for table in dropped}
-
-    def table(self, name: str) -> TableDef | None:
-        return self._dropped.get(name) or self._now.table(name)
+    named: list[int]
+    depth: int
+    parts: list[list[int]]
+    intention: str
+    mode: str
 
 
-def plan(statement_sql: str, catalog: Catalog, pushdown: bool = True) -> Plan:
-    """Plans one statement, which takes about a millisecond. Raises BadRequest or a subclass."""
-    try:
-        parsed = parse(statement_sql)
-        precedence.check(parsed.tree)
-        return _plan(parsed, catalog, pushdown)
-    except RecursionError as error:
-        raise BadRequest("the statement nests too deep", sqlstate="54001") from error
+class Texts(msgspec.Struct, array_like=True):
+    """Holds SQL for current rows and for a snapshot, the position of its WHERE, and how many values it takes."""
+
+    current: str = ""
+    snapshot: str = ""
+    condition: tuple[int, int] = (0, 0)
+    values: int = 0
 
 
-def is_well_formed(statement_sql: str) -> bool:
-    """Parses the statement again and returns whether its syntax is valid, whatever the catalog holds."""
-    try:
-        precedence.check(parse(statement_sql).tree)
-    except (StoreError, RecursionError):
-        return False
-    return True
+class Search(msgspec.Struct, array_like=True, tag="search"):
+    """Plans a SELECT, UPDATE or DELETE.
+
+    A single shard runs `whole`. Several shards run `partial`, and the gateway runs `merged` over their rows, whose
+    columns are `names`. `bounds` has the pool positions of LIMIT and OFFSET (-1: absent), which become two more values.
+    """
+
+    table: TableDef | None
+    route: Route | None
+    constants: list[Any]
+    whole: Texts
+    partial: Texts
+    merged: Texts = msgspec.field(default_factory=Texts)
+    names: tuple[str, ...] = ()
+    bounds: tuple[int, int] | None = None
+    locking: RowLocks | None = None
 
 
-def _plan(parsed: Parsed, catalog: Catalog, pushdown: bool) -> Plan:
-    node = parsed.tree
-    if isinstance(node, exp.Select):
-        return _select(parsed, node, catalog, pushdown)
-    if isinstance(node, exp.Insert):
-        return _insert(parsed, node, catalog)
-    if isinstance(node, exp.Update):
-        table, name = _written_table(node.this, catalog)
-        return plan_update(parsed, node, table, name)
-    if isinstance(node, exp.Delete):
-        table, name = _written_table(node.this, catalog)
-        return plan_delete(parsed, node, table, name)
-    if isinstance(node, exp.Create):
-        return _create(parsed, node, catalog)
-    if isinstance(node, exp.Alter):
-        return _alter(parsed, node, catalog)
-    if isinstance(node, exp.Drop):
-        return _drop(node, catalog)
-    word = str(node.this) if isinstance(node, exp.Command) else type(node).__name__
-    raise NotSupported(f"{word.upper()} in this form")
+class Insert(msgspec.Struct, array_like=True, tag="insert"):
+    """`rows` has a pool position for each column of each row. The values of `computed` follow the constants."""
+
+    table: TableDef
+    rows: list[list[int]]
+    constants: list[Any]
+    computed: list[Texts]
+    returning: Texts
 
 
-def _system_table(name: str) -> TableDef | None:
-    return next((table for table in SYSTEM_TABLES if table.name == name), None)
+# -- gathered statements
 
 
-def _find(name: str, catalog: Catalog) -> TableDef:
-    found = _system_table(name) or catalog.table(name)
-    if found is None:
-        raise mismatch("42P01", f'relation "{name}" does not exist')
-    return found
+class Stored(msgspec.Struct, array_like=True):
+    """Holds a table and those of its indexes that have rows."""
+
+    table: TableDef
+    indexes: list[TableDef] = []
 
 
-def _written_table(node: exp.Expr, catalog: Catalog) -> tuple[TableDef, str]:
-    name, alias = table_name(node)
-    if _system_table(name) is not None:
-        raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
-    return _find(name, catalog), alias
+class Equal(msgspec.Struct, array_like=True):
+    """Says that a scan only needs rows in which the engine's expression `compared` has one of some values.
+
+    These are the `constants`, the results of `computed`, the elements of the parameter `array`, or the values of the
+    column `source[1]` in the rows of the scan `source[0]`. `column` is the position of the compared column, or -1.
+    """
+
+    compared: str
+    type: str
+    column: int
+    constants: list[Any] = []
+    computed: Texts | None = None
+    array: int = -1
+    source: tuple[int, int] | None = None
 
 
-def _select(parsed: Parsed, node: exp.Select, catalog: Catalog, pushdown: bool) -> Plan:
-    source = node.args.get("from_")
-    if source is None:
-        return plan_select(parsed, node, table=None, name="", system=False, pushdown=pushdown)
-    only(source, "this")
-    name, alias = table_name(source.this)
-    if parsed.locking is not None:
-        _written_table(source.this, catalog)  # refuses system tables
-    return plan_select(parsed, node, _find(name, catalog), alias, _system_table(name) is not None, pushdown)
+class Range(msgspec.Struct, array_like=True):
+    compared: str
+    operator: str
+    computed: Texts
 
 
-def _insert(parsed: Parsed, node: exp.Insert, catalog: Catalog) -> Plan:
-    target = node.this
-    columns: list[exp.Expr] = []
-    if isinstance(target, exp.Schema):
-        only(target, "this", "expressions")
-        columns = target.expressions
-        target = target.this
-        if not columns:
-            raise syntax_error('at or near ")"')
-    if node.args.get("expression") is None:
-        raise NotSupported("INSERT without VALUES")
-    table, name = _written_table(target, catalog)
-    return plan_insert(parsed, node, table, name, columns)
+class Order(msgspec.Struct, array_like=True):
+    column: int
+    is_descending: bool
+    nulls_first: bool
 
 
-def _create(parsed: Parsed, node: exp.Create, catalog: Catalog) -> DdlPlan:
-    only(node, "this", "kind", "exists")
-    if str(node.args.get("kind")).upper() != "TABLE" or not isinstance(node.this, exp.Schema):
-        raise NotSupported("CREATE of this kind")
-    name = _ddl_name(node.this.this)
-    if _is_physical(name):
-        raise BadRequest(f'the table name "{name}" is reserved', sqlstate="42939")
-    made = plan_create(parsed, node, name, catalog.version)
-    if catalog.table(name) is None:
-        return made
-    if node.args.get("exists"):
-        return DdlPlan(catalog.version, name, None)
-    raise BadRequest(f'relation "{name}" already exists', sqlstate="42P07")
+class Scan(msgspec.Struct, array_like=True):
+    """Describes the rows that one scan of PostgreSQL's plan needs from `tables[table]`.
+
+    They satisfy all `equal` and all `conjuncts`, which include the `ranges`. A scan that `writes` finds rows that may
+    be changed, or that the statement locks for update. `wait` is WAIT or NOWAIT.
+    """
+
+    table: int
+    equal: list[Equal] = []
+    conjuncts: list[str] = []
+    ranges: list[Range] = []
+    writes: bool = False
+    wait: int = WAIT
 
 
-def _alter(parsed: Parsed, node: exp.Alter, catalog: Catalog) -> DdlPlan:
-    if str(node.args.get("kind")).upper() != "TABLE":
-        raise NotSupported("ALTER of this kind")
-    name = _ddl_name(node.this)
-    if node.args.get("exists") and _system_table(name) is None and catalog.table(name) is None:
-        return DdlPlan(catalog.version, name, None)
-    table, _ = _written_table(node.this, catalog)
-    return plan_alter(parsed, node, table, catalog.version)
+class First(msgspec.Struct, array_like=True):
+    """Says that the first rows of `scan` in this `order` are enough, once the statement returns as many rows as its
+    LIMIT. `limit` computes LIMIT and OFFSET. Unless the order `is_whole`, later sort keys decide between equal rows."""
+
+    scan: int
+    order: list[Order]
+    is_whole: bool
+    limit: Texts
 
 
-def _drop(node: exp.Drop, catalog: Catalog) -> DdlPlan:
-    if str(node.args.get("kind")).upper() != "TABLE":
-        raise NotSupported("DROP of this kind")
-    if len(node.args["tables"]) != 1:
-        raise NotSupported("DROP TABLE of several tables")
-    (target,) = node.args["tables"]
-    name = _ddl_name(target)
-    if _system_table(name) is not None:
-        raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
-    table = catalog.table(name)
-    if table is None and not node.args.get("exists"):
-        raise mismatch("42P01", f'table "{name}" does not exist')
-    return plan_drop(node, table, name, catalog.version)
+class Stream(msgspec.Struct, array_like=True):
+    """Says that a SELECT can run page by page over the rows of `scan` in this `order`, which has no ties."""
+
+    scan: int
+    order: list[Order]
 
 
-def _ddl_name(node: exp.Expr) -> str:
-    if not isinstance(node, exp.Table) or not isinstance(node.this, exp.Identifier):
-        raise NotSupported("a table of this name")
-    only(node, "this")
-    return identifier(node.name, bool(node.this.args.get("quoted")))
+class Reference(msgspec.Struct, array_like=True):
+    """Connects a foreign key with its tables, which are positions in `Gathered.tables`."""
+
+    key: TableDef
+    child: int
+    parent: int
+
+    @property
+    def detail(self) -> ForeignKey:
+        assert isinstance(self.key.detail, ForeignKey), "a reference is a foreign key"
+        return self.key.detail
 
 
-def _is_physical(name: str) -> bool:
-    """Returns whether the name begins like the engine's own table names, such as t12_3."""
-    head, underscore, _ = name.partition("_")
-    return bool(underscore) and head[:1] in "tT" and head[1:].isdigit()
+class Gathered(msgspec.Struct, array_like=True):
+    """Plans a statement that PostgreSQL runs on gathered rows.
+
+    `rounds` lists the scans that are read together, in order. `written` lists the tables that may change, and
+    `references` their foreign keys. `sequences` are those that the statement may use, each with the number of values
+    that it certainly takes: 0 if it only looks at it, and -1 if that is unknown.
+    A write may run page by page over the rows of the scan `paged`, unless that is -1. If it `may_replace_rows`, a row
+    that looks updated may have been deleted and inserted again.
+    """
+
+    sql: str
+    parameters: list[str]
+    tables: list[Stored] = []
+    scans: list[Scan] = []
+    rounds: list[list[int]] = []
+    first: First | None = None
+    paged: int = -1
+    written: list[int] = []
+    references: list[Reference] = []
+    resolves_conflicts: bool = False
+    sequences: list[tuple[TableDef, int]] = []
+    sets_sequences: bool = False
+    stream: Stream | None = None
+    may_replace_rows: bool = False
 
 
-class PlanCache:
-    """Caches plans by text and catalog version, and evicts the least recently used. Errors are not cached."""
+# -- both
 
-    def __init__(self, size: int = 2_000, characters: int = 400_000) -> None:
-        """Limits the number of plans and the total length of their texts (measured: 40 to 100 bytes per character)."""
-        self._size = size
-        self._characters = characters
-        self._plans: OrderedDict[tuple[str, int], tuple[Plan, str]] = OrderedDict()
-        self.misses = 0
 
-    def count(self) -> int:
-        return len(self._plans)
+class Plan(msgspec.Struct, array_like=True):
+    """Describes one statement. `kind` is "select", "insert", "update", "delete", "merge", "ddl" or "constraints".
 
-    def has(self, sql: str, catalog: Catalog) -> bool:
-        return (sql, catalog.version) in self._plans
+    `names` are those of `:name` parameters. The plan is valid while its `entries` keep their ids and versions, and, if
+    `catalog` is not -1, while the catalog has that version. `changed` names the tables that it writes or locks.
+    """
 
-    def get(self, sql: str, catalog: Catalog) -> tuple[Plan, str]:
-        """Returns the plan of `sql` and its normalized text. Raises the errors of `plan`."""
-        key = (sql, catalog.version)
-        found = self._plans.get(key)
-        if found is None:
-            found = self._plans[key] = plan(sql, catalog), normalized(sql)
-            self.misses += 1
-            self._characters -= len(sql)
-            while len(self._plans) > self._size or self._characters < 0:
-                (text, _), _ = self._plans.popitem(last=False)
-                self._characters += len(text)
-        else:
-            self._plans.move_to_end(key)
-        return found
+    kind: str
+    text: str  # normalized, for the statistics
+    parameters: list[str] = []
+    names: list[str] | None = None
+    columns: tuple[Column, ...] = ()
+    entries: list[tuple[str, int, int]] = []
+    catalog: int = -1
+    changed: list[str] = []
+    fast: Search | Insert | None = None
+    gathered: Gathered | None = None
+    is_explained: bool = False
+    is_reusable: bool = True
+    constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them

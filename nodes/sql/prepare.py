@@ -1,62 +1,130 @@
-"""Plans the statements of a request and binds them to their parameters."""
+"""Keeps plans, and binds the statements of a request to their parameters."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from nodes.errors import BadRequest, NotSupported, StoreError, fault
 from nodes.requests import Statement
+from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
-from nodes.sql.ddl import DdlPlan
+from nodes.sql.gather.pages import wrong_cursor
 from nodes.sql.patience import TakesLong
-from nodes.sql.plan import Catalog, Plan, PlanCache, is_well_formed
+from nodes.sql.schema import TableDef
+from nodes.sql.text import DDL, style_of
 
 KEPT = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
 contents. Everybody may read them."""
 
+_UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-def prepare(statements: Sequence[Statement], plans: PlanCache, catalog: Catalog, shards: int, now_us: int) -> Prepared:
-    """`now_us` is the transaction's time. Errors are returned in the result; only TakesLong is raised."""
+Key = tuple[str, int, bool]
+
+
+class Catalog(Protocol):
+    """Looks up entries at one catalog version. Every schema change increments the version."""
+
+    version: int
+
+    def table(self, name: str) -> TableDef | None: ...
+
+
+def key_of(statement: Statement) -> Key:
+    """Returns everything of a statement that its plan depends on."""
+    return statement.sql, style_of(statement.params), statement.in_pages or statement.page is not None
+
+
+class PlanCache:
+    """Keeps plans while the entries that they rely on are unchanged, and evicts the least recently used."""
+
+    def __init__(self, size: int = 2_000, weight: int = 4 << 20) -> None:
+        """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form."""
+        self._size = size
+        self._left = weight
+        self._plans: OrderedDict[Key, tuple[Binder, int]] = OrderedDict()
+        self.misses = 0
+
+    def count(self) -> int:
+        return len(self._plans)
+
+    def get(self, key: Key, catalog: Catalog) -> Binder | None:
+        found = self._plans.get(key)
+        if found is None or (found[0].checked != catalog.version and not _is_valid(found[0], catalog)):
+            return None
+        self._plans.move_to_end(key)
+        return found[0]
+
+    def put(self, key: Key, binder: Binder, size: int) -> None:
+        self.misses += 1
+        self._left += self._plans.pop(key, (binder, 0))[1]
+        if binder.plan.is_reusable:
+            self._plans[key] = binder, size + len(key[0])
+            self._left -= size + len(key[0])
+        while len(self._plans) > self._size or self._left < 0:
+            self._left += self._plans.popitem(last=False)[1][1]
+
+
+def _is_valid(binder: Binder, catalog: Catalog) -> bool:
+    for name, id, version in binder.plan.entries:
+        entry = catalog.table(name)
+        if entry is None or (entry.id, entry.version) != (id, version):
+            return False
+    if binder.plan.catalog not in (-1, catalog.version):
+        return False
+    binder.checked = catalog.version
+    return True
+
+
+def prepare(statements: Sequence[Statement], binder_of: Callable[[int], Binder], shards: int, now_us: int) -> Prepared:
+    """`binder_of` returns the plan of the statement with that number. `now_us` is the transaction's time. Errors are
+    returned in the result; only TakesLong is raised."""
     bounds: list[Bound] = []
     for number, statement in enumerate(statements):
         try:
-            bound = _bind(number, statement, plans, catalog, shards, now_us)
-            if bound.kind == "ddl" and len(statements) > 1:
-                words = "a DDL statement must be the only statement of its transaction"
-                raise NotSupported(words, sqlstate="25001")
+            bounds.append(_bind(number, statement, binder_of(number), shards, now_us))
+            if (bounds[number].kind == DDL) != (bounds[0].kind == DDL):
+                raise _mixed()
         except StoreError as error:
-            error.info.statement = number
-            return Prepared([], error.info, is_well_formed(statement.sql))
+            # A query that follows a schema change cannot find what that would create.
+            told = _mixed() if bounds and bounds[0].kind == DDL and error.info.sqlstate in _UNDEFINED else error
+            told.info.statement = number
+            return Prepared([], told.info, may_be_stale(told))
         except TakesLong:
             raise
         except Exception as error:  # a statement that triggers a planner bug must not crash the node
             return Prepared([], fault(error).info)
-        bounds.append(bound)
     return Prepared(bounds)
 
 
-def _bind(number: int, statement: Statement, plans: PlanCache, catalog: Catalog, shards: int, now_us: int) -> Bound:
-    plan, text = plans.get(statement.sql, catalog)
-    if plan.arguments.has_bytes and not statement.from_json:
-        plan.arguments.refuse_base64(statement.params)
-    bound = plan.bind(number, statement.params, shards, statement.expect_rows, now_us)
-    bound.reads_only, bound.from_json, bound.text = plan.reads_only, statement.from_json, text
-    if (name := _changed(plan)).startswith(KEPT) and not statement.of_program:
-        bound.kept = name
+def _mixed() -> NotSupported:
+    words = "schema changes and other statements in one transaction: send them in separate requests"
+    return NotSupported(words, sqlstate="25001")
+
+
+def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us: int) -> Bound:
+    if binder.arguments.has_bytes and not statement.from_json:
+        binder.arguments.refuse_base64(statement.params)
+    bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us)
+    bound.from_json = statement.from_json
+    if statement.page is not None and bound.call is not None and bound.call.plan.stream is not None:
+        bound.call.page, bound.fragments = statement.page, {}
+    elif statement.page is not None and statement.page.after:
+        raise wrong_cursor()
+    for name in binder.plan.changed:
+        if name.startswith(KEPT) and not statement.of_program:
+            bound.kept = name
     return bound
 
 
-def _changed(plan: Plan) -> str:
-    """Returns the table that the plan defines, writes or locks, or ""."""
-    if isinstance(plan, DdlPlan):
-        return plan.name
-    return "" if plan.reads_only or plan.table is None else plan.table.name
+def may_be_stale(error: StoreError) -> bool:
+    """Returns whether a newer catalog might accept the statement."""
+    return not error.info.retryable and not error.info.message.startswith("syntax error")
 
 
-def permitted(prepared: Prepared, user: int) -> Prepared:
-    """Refuses changes to reserved tables by a web server's `user`. User 0 is a program with the cluster secret."""
-    kept = next((bound.kept for bound in prepared.bounds if bound.kept), "") if user else ""
-    if not kept:
-        return prepared
-    return Prepared([], BadRequest(f"permission denied for table {kept}", sqlstate="42501").info)
+def permit(kept: str, user: int) -> None:
+    """Refuses a change of a reserved table by a web server's `user`. User 0 is a program with the cluster secret."""
+    if kept and user:
+        raise BadRequest(f"permission denied for table {kept}", sqlstate="42501")

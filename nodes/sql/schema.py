@@ -1,27 +1,56 @@
-"""Defines tables, schema changes and fragments, which the catalog on `s0`, the engines and the planner share.
+"""Defines the catalog's entries, schema changes and fragments, which `s0`, the engines and the planner share.
 
-Every DDL statement increments the catalog version and stamps it on the table that it creates or alters. A table's id is
-the version that created it, so ids are never reused. Its *shape* numbers its physical layout, and would increase only
-if its rows were rewritten. Adding a column keeps the shape, so older plans can still read older snapshots. Physical
-names consist of id and shape. Primary key columns are NOT NULL, and `shard_by` is a subset of them.
+Every schema object is an entry of the catalog: tables, indexes, sequences, foreign keys, views, types and schemas. The
+first three have rows. A schema change increments the catalog version and stamps it on the entries that it changes. Ids
+are taken from the same counter, so they are never reused. A change that has to convert rows makes a new entry with a
+new id, so the columns of an entry only grow, and older plans can still read older snapshots. Primary key columns are
+NOT NULL, and `shard_by` is a subset of them.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import msgspec
 
-INT, BIGINT, TEXT, BOOLEAN = "INT", "BIGINT", "TEXT", "BOOLEAN"
-DOUBLE, BYTEA, UUID, TIMESTAMPTZ = "DOUBLE PRECISION", "BYTEA", "UUID", "TIMESTAMPTZ"
+SMALLINT, INT, BIGINT, NUMERIC, REAL, DOUBLE = "SMALLINT", "INT", "BIGINT", "NUMERIC", "REAL", "DOUBLE PRECISION"
+TEXT, VARCHAR, BOOLEAN, BYTEA, UUID = "TEXT", "VARCHAR", "BOOLEAN", "BYTEA", "UUID"
+DATE, TIME, TIMESTAMP, TIMESTAMPTZ = "DATE", "TIME", "TIMESTAMP", "TIMESTAMPTZ"
+
+TABLE, INDEX, SEQUENCE, FOREIGN_KEY = "table", "index", "sequence", "foreign key"
+VIEW, TYPE, DOMAIN, SCHEMA = "view", "type", "domain", "schema"
+IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
 
 SHARD_SLOTS = 1024
 CATALOG_TABLE = 1  # the id of the system table on s0 that lists all others
 
 
+def quote(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def literal(value: Any) -> str:
+    """Returns the engine's SQL for a value in the engine's form."""
+    if value is None:
+        return "NULL"
+    if isinstance(value, str):
+        return "'" + value.replace("'", "''") + "'"
+    if isinstance(value, bytes):
+        return f"x'{value.hex()}'"
+    if not isinstance(value, float):
+        return f"({int(value)})" if value < 0 else str(int(value))
+    text = "9e999" if math.isinf(value) else repr(abs(value))
+    return f"(-{text})" if math.copysign(1.0, value) < 0 else text
+
+
 class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
-    """`default` is a constant in the engine's form, and applies if `has_default`. With `default_is_now`, new rows get
-    their transaction's time, and `default` applies only to rows that are older than the column."""
+    """Describes a column. Values are in the engine's form.
+
+    A new row gets `default` if `has_default`, or its transaction's time if `default_is_now`. PostgreSQL computes every
+    other default from `default_sql`. Rows that are older than the column have the value `before`. PostgreSQL does not
+    see a hidden column, which is a dropped one or the key of a table without a usable primary key.
+    """
 
     name: str
     type: str
@@ -29,17 +58,89 @@ class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
     has_default: bool = False
     default: Any = None
     default_is_now: bool = False
+    before: tuple[Any] | None = None  # None means `default`
+    stored_as: str = ""  # its name in the engine, which never changes; "" means `name`
+    is_hidden: bool = False
+    is_generated: bool = False
+    default_sql: str = ""
+
+    @property
+    def physical(self) -> str:
+        return self.stored_as or self.name
+
+    @property
+    def sql(self) -> str:
+        return quote(self.stored_as or self.name)
+
+    @property
+    def older_value(self) -> Any:
+        return self.default if self.before is None else self.before[0]
 
 
 class CheckDef(msgspec.Struct, array_like=True, frozen=True):
-    """Holds a CHECK constraint's name, as PostgreSQL would choose it, and its expression in the engine's dialect."""
+    """Holds a CHECK constraint's name, and its expression in the engine's dialect ("" if only PostgreSQL has it)."""
 
     name: str
     expression: str
 
 
+class IndexKey(msgspec.Struct, array_like=True, frozen=True):
+    """PostgreSQL computes the key from a row by `expression`, as a value of `type`. `compared` is the engine's SQL by
+    which a search compares it, or "" if searches cannot use it. `column` is its position in the table, or -1."""
+
+    expression: str
+    type: str
+    compared: str = ""
+    column: int = -1
+
+
+class Index(msgspec.Struct, array_like=True, frozen=True, tag="index"):
+    """Describes an index. It has rows only if it has `keys` (nodes/sql/gather/indexes.py).
+
+    `columns` are the positions of all columns that it depends on. A partial index has PostgreSQL's `condition`, whose
+    conjuncts in the engine's dialect are `conjuncts`. Unless it `is_exact`, different values may have the same key.
+    """
+
+    keys: tuple[IndexKey, ...] = ()
+    columns: tuple[int, ...] = ()
+    is_unique: bool = False
+    nulls_are_equal: bool = False
+    is_exact: bool = True
+    timing: int = IMMEDIATE
+    condition: str = ""
+    conjuncts: tuple[str, ...] = ()
+    is_primary: bool = False
+
+
+class ForeignKey(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"):
+    """Its entry needs the child table and then the parent table. Columns are positions. It `acts` if deleting or
+    changing a parent does anything but NO ACTION."""
+
+    columns: tuple[int, ...]
+    parent_columns: tuple[int, ...]
+    is_match_full: bool
+    acts: bool
+    timing: int
+
+
+class Counter(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
+    """Describes a sequence. It gives out `first` until its row exists, and a node takes `cache` values at a time."""
+
+    first: int
+    increment: int
+    least: int
+    most: int
+    cache: int
+
+
 class TableDef(msgspec.Struct, array_like=True, frozen=True):
-    """`primary_key` and `shard_by` hold positions in `columns`, in key order."""
+    """Describes an entry of the catalog. `primary_key` and `shard_by` hold positions in `columns`, in key order.
+
+    `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `word`.
+    `script` creates it in PostgreSQL as `sql_name`, after the entries that it `needs`. An entry without a `sql_name`
+    was written by version 0.2.0. Its rows are complete from the version `complete_at` on. An entry with a `builder` is
+    still being filled for a schema change, and only that change knows it.
+    """
 
     id: int
     name: str
@@ -49,11 +150,61 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     primary_key: tuple[int, ...]
     shard_by: tuple[int, ...]
     checks: tuple[CheckDef, ...] = ()
+    kind: str = TABLE
+    word: str = ""
+    sql_name: str = ""
+    script: str = ""
+    needs: tuple[str, ...] = ()
+    detail: Index | ForeignKey | Counter | None = None
+    key_name: str = ""  # the constraint that a duplicate key violates
+    complete_at: int = 0
+    builder: str = ""
 
     @property
     def physical(self) -> str:
         """Returns the engine's name for the table of current rows. Old versions are in `physical + "__history"`."""
         return f"t{self.id}_{self.shape}"
+
+    @property
+    def visible(self) -> list[int]:
+        """Returns the positions of the columns that PostgreSQL has, in its order."""
+        return [at for at, column in enumerate(self.columns) if not column.is_hidden]
+
+    @property
+    def is_stored_index(self) -> bool:
+        """Returns whether this is an index with rows of its own. That of a table's own key has none."""
+        return isinstance(self.detail, Index) and bool(self.detail.keys)
+
+    @property
+    def has_hidden_key(self) -> bool:
+        return self.columns[self.primary_key[0]].is_hidden
+
+
+SYSTEM_TABLE = TableDef(
+    id=CATALOG_TABLE,
+    name="txstore_tables",
+    version=1,
+    shape=1,
+    columns=(
+        ColumnDef("name", TEXT, not_null=True),
+        ColumnDef("id", BIGINT, not_null=True),
+        ColumnDef("version", BIGINT, not_null=True),
+        ColumnDef("definition", TEXT, not_null=True),
+    ),
+    primary_key=(0,),
+    shard_by=(0,),
+)
+
+
+class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
+    """Drops the entries with the ids in `dropped`, and then creates or replaces the entries in `put`."""
+
+    version: int
+    put: tuple[TableDef, ...] = ()
+    dropped: tuple[int, ...] = ()
+
+
+# Version 0.2.0 writes the next three changes, so they are in older logs and come from older gateways.
 
 
 class CreateTable(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -80,7 +231,13 @@ class DropTable(msgspec.Struct, array_like=True, frozen=True, tag=3):
     version: int
 
 
-Ddl = CreateTable | AddColumns | DropTable
+Ddl = Change | CreateTable | AddColumns | DropTable
+
+
+def as_change(ddl: Ddl) -> Change:
+    if isinstance(ddl, DropTable):
+        return Change(ddl.version, dropped=(ddl.table_id,))
+    return ddl if isinstance(ddl, Change) else Change(ddl.version, (ddl.table,))
 
 
 class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -124,6 +281,8 @@ class Fragment(msgspec.Struct, array_like=True):
     point: bool = False  # it reads or writes by full key only
     rows: RowLocks | None = None  # with SKIP_LOCKED and a `limit`, the last two parameters are LIMIT and OFFSET
     condition: tuple[int, int] = (0, 0)  # the start and end of the WHERE clause in `sql`, if it has one
+    also: tuple[tuple[int, int], ...] = ()  # like `tables`, for other entries that the plan relies on
+    is_narrow: bool = False  # it reads a key prefix, which usually has few rows
 
 
 class Image(msgspec.Struct, array_like=True, gc=False):

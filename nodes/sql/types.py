@@ -1,79 +1,78 @@
-"""Lists the SQL types and converts their values (docs/architecture/8-sql.md).
+"""Lists the SQL types, and converts their values between three forms (docs/architecture/8-sql.md).
 
-Rows, images and plans hold values in the engine's form; parameters and results use the client's form. No column has the
-type NUMERIC. As in PostgreSQL, a quoted literal, NULL or parameter is UNKNOWN until its context gives it a type.
+    client ── encoder ──> engine ── printer ──> PostgreSQL's text
+    client <── decoder ── engine <── parser ─── PostgreSQL's text
+
+The engine compares and computes with the NATIVE types. It stores every other type as PostgreSQL's text. The functions
+that are returned here do not take NULL, except the encoders.
 
 *Invariant*: a parameter's value is never coerced, except that a decimal string counts as an integer, as JSON needs.
 """
 
 from __future__ import annotations
 
+import json
 import math
+import re
+import struct
 from collections.abc import Callable
 from datetime import datetime
+from functools import lru_cache, partial
 
-from nodes.errors import BadRequest
-from nodes.requests import Value
-from nodes.sql import binaries, doubles, moments, numerics, semantics
-from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DOUBLE, INT, TEXT, TIMESTAMPTZ, UUID
+import msgspec
 
-NUMERIC, UNKNOWN = "NUMERIC", "UNKNOWN"
+from nodes.errors import BadRequest, NotSupported
+from nodes.requests import Value, are_values
+from nodes.sql import schema
+from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DATE, DOUBLE, INT, NUMERIC, REAL, SMALLINT, TEXT, TIME, UUID
+from nodes.sql.values import arrays, binaries, doubles, moments, numerics, semantics
 
-INTEGERS = (INT, BIGINT)
-NUMBERS = (INT, BIGINT, NUMERIC, DOUBLE)  # each widens implicitly to the later ones
+Convert = Callable[[Value], Value]
 
+INTEGERS = (SMALLINT, INT, BIGINT)
+FLOATS = (REAL, DOUBLE)
+TEXTS = (TEXT, schema.VARCHAR)
+MOMENTS = (DATE, schema.TIMESTAMP, schema.TIMESTAMPTZ)  # microseconds since 1970
+STORED_AS_INTEGERS = (*INTEGERS, *MOMENTS, TIME)
+JSONS = ("JSON", "JSONB")
+NATIVE = {
+    16: BOOLEAN, 17: BYTEA, 20: BIGINT, 21: SMALLINT, 23: INT, 25: TEXT, 700: REAL, 701: DOUBLE, 1043: schema.VARCHAR,
+    1082: DATE, 1083: TIME, 1114: schema.TIMESTAMP, 1184: schema.TIMESTAMPTZ, 1700: NUMERIC, 2950: UUID,
+}  # fmt: skip
+"""Maps PostgreSQL's type ids to the types that the engine understands."""
+BITS = {SMALLINT: 16, INT: 32, BIGINT: 64}
+
+_WORDS = {INT: "integer", schema.VARCHAR: "character varying", schema.TIMESTAMPTZ: "timestamp with time zone"}
 _SHOWN_BITS = 1_000
-
-# PostgreSQL uses these names in its messages.
-WORDS = {
-    INT: "integer",
-    BIGINT: "bigint",
-    TEXT: "text",
-    BOOLEAN: "boolean",
-    NUMERIC: "numeric",
-    DOUBLE: "double precision",
-    BYTEA: "bytea",
-    UUID: "uuid",
-    TIMESTAMPTZ: "timestamp with time zone",
-    UNKNOWN: "unknown",
-}
-
-RANGES = {
-    INT: (semantics.INT_MIN, semantics.INT_MAX),
-    BIGINT: (semantics.BIGINT_MIN, semantics.BIGINT_MAX),
-}
-
-# Maps each type to its input function: the name in SQL, and the Python implementation.
-FROM_TEXT: dict[str, tuple[str, Callable[[str], Value]]] = {
-    INT: ("pg_text_to_int4", semantics.text_to_int4),
-    BIGINT: ("pg_text_to_int8", semantics.text_to_int8),
-    BOOLEAN: ("pg_text_to_boolean", lambda text: bool(semantics.text_to_boolean(text))),
-    NUMERIC: ("pg_text_to_numeric", numerics.text_to_numeric),
-    DOUBLE: ("pg_text_to_double", doubles.text_to_double),
-    BYTEA: ("pg_text_to_bytes", binaries.text_to_bytes),
-    UUID: ("pg_text_to_uuid", binaries.text_to_uuid),
-    TIMESTAMPTZ: ("pg_text_to_moment", moments.text_to_moment),
-}
+_DATE = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 
 
-def from_text(text: str, to: str) -> Value:
-    """Parses a quoted literal as type `to`. Raises the errors of the input function, such as 22P02 and 22003."""
-    return text if to == TEXT else FROM_TEXT[to][1](text)
+def word(type: str) -> str:
+    """Returns the name that PostgreSQL's messages use."""
+    return _WORDS.get(type, type.lower())
 
 
-def widens(found: str, to: str) -> bool:
-    """Returns whether one number type widens implicitly to the other."""
-    return found in NUMBERS and to in NUMBERS and NUMBERS.index(found) < NUMBERS.index(to)
+def family(type: str) -> str:
+    """Returns the same name for all types whose values compare with each other in the engine's form."""
+    return BIGINT if type in INTEGERS else TEXT if type in TEXTS else DOUBLE if type in FLOATS else type
 
 
-def wider(one: str, other: str) -> str:
-    return max(one, other, key=NUMBERS.index)
+def comparable(type: str, value: Value) -> Value:
+    """Returns a form that is equal for equal values, and that sorts as they do."""
+    return numerics.key(value) if type == NUMERIC else value
+
+
+def _element_of(type: str) -> str:
+    return type[:-2] if type.endswith("[]") and type != "BOX[]" else ""  # boxes are separated by semicolons
+
+
+# -- from the client
 
 
 def _wrong(value: Value, to: str) -> BadRequest:
     is_long = type(value) is int and value.bit_length() > _SHOWN_BITS  # Python refuses to format huge integers
     shown = "a number of this size" if is_long else f"{value!r:.80}"
-    return BadRequest(f"a parameter of type {WORDS[to]} does not take {shown}", sqlstate="22P02")
+    return BadRequest(f"a parameter of type {word(to)} does not take {shown}", sqlstate="22P02")
 
 
 def check_text(text: str) -> str:
@@ -88,114 +87,191 @@ def check_text(text: str) -> str:
     return text
 
 
-def _integer(value: Value, low: int, high: int, to: str) -> int:
-    if type(value) is str:
-        value = from_text(check_text(value), to)
-    elif type(value) is not int:
+def _integers(to: str) -> Convert:
+    low, high = -(1 << BITS[to] - 1), (1 << BITS[to] - 1) - 1
+
+    def encode(value: Value) -> Value:
+        if (type(value) is int and low <= value <= high) or value is None:
+            return value
+        if type(value) is str:
+            return semantics.text_to_integer(check_text(value), low, high, word(to))
+        raise BadRequest(f"{word(to)} out of range", sqlstate="22003") if type(value) is int else _wrong(value, to)
+
+    return encode
+
+
+def _taking(to: str, converters: dict[type, Convert]) -> Convert:
+    """Returns an encoder that takes NULL and the Python types in `converters`."""
+
+    def encode(value: Value) -> Value:
+        convert = converters.get(type(value))
+        if convert is not None:
+            return convert(check_text(value) if type(value) is str else value)
+        if value is not None:
+            raise _wrong(value, to)
+        return None
+
+    return encode
+
+
+def _to_float(to: str, value: int | float | str) -> Value:
+    if isinstance(value, str) and value not in doubles.NAMES:
         raise _wrong(value, to)
-    if not low <= value <= high:
-        raise BadRequest(f"{WORDS[to]} out of range", sqlstate="22003")
-    return int(value)
+    try:
+        exact = float(value)
+        found = struct.unpack("<f", struct.pack("<f", exact))[0] if to == REAL else exact
+    except OverflowError:
+        exact, found = 1.0, 0.0
+    if exact and not found:
+        raise BadRequest(f"{word(to)} out of range", sqlstate="22003")
+    return doubles.stored(found)
 
 
-def encode_int(value: Value) -> Value:
-    if (type(value) is int and -2147483648 <= value <= 2147483647) or value is None:
-        return value
-    return _integer(value, *RANGES[INT], INT)
+def _from_datetime(value: datetime) -> int:
+    if value.tzinfo is None:
+        raise _wrong(value, schema.TIMESTAMPTZ)
+    return moments.from_datetime(value)
 
 
-def encode_bigint(value: Value) -> Value:
-    if (type(value) is int and -9223372036854775808 <= value <= 9223372036854775807) or value is None:
-        return value
-    return _integer(value, *RANGES[BIGINT], BIGINT)
+def _from_iso(to: str, text: str) -> int:
+    """Accepts ISO 8601 without a zone."""
+    if to == DATE and not _DATE.fullmatch(text) and text not in moments.INFINITE:
+        raise _wrong(text, to)
+    try:
+        return int(parser(to)(text))
+    except (NotSupported, TypeError):  # a time with a zone raises TypeError
+        raise _wrong(text, to) from None
 
 
-def encode_text(value: Value) -> Value:
-    if type(value) is str:
-        return check_text(value)
-    if value is None:
-        return None
-    raise _wrong(value, TEXT)
+def _to_json(value: Value) -> Value:
+    try:
+        return None if value is None else check_text(json.dumps(value, ensure_ascii=False, allow_nan=False))
+    except (TypeError, ValueError):
+        raise _wrong(value, "JSON") from None
 
 
-def encode_boolean(value: Value) -> Value:
-    if value is True or value is False or value is None:
-        return value
-    raise _wrong(value, BOOLEAN)
+def _to_array(element: str, value: Value) -> Value:
+    """Keeps a list as a list, so that a search can use its elements."""
+    is_nested = element not in JSONS
+    return [_to_array(element, each) if is_nested and type(each) is list else encoder(element)(each) for each in value]
 
 
-def encode_double(value: Value) -> Value:
-    if value is None:
-        return None
-    if type(value) is float:
-        return doubles.stored(value)
-    if type(value) is int:
-        try:
-            return float(value)
-        except OverflowError as error:
-            raise BadRequest("double precision out of range", sqlstate="22003") from error
-    if type(value) is str and value in doubles.NAMES:
-        return doubles.NAMES[value]
-    raise _wrong(value, DOUBLE)
-
-
-def encode_numeric(value: Value) -> Value:
-    """Accepts text or a number. A float is taken by its decimal representation."""
-    if value is None:
-        return None
-    if type(value) is int:
-        return numerics.stored(numerics.Number(value, 0))
-    if type(value) is float:
-        value = repr(value)
-    if type(value) is str:
-        return numerics.text_to_numeric(check_text(value))
-    raise _wrong(value, NUMERIC)
-
-
-def encode_bytea(value: Value) -> Value:
-    """Accepts bytes, or base64 text from JSON."""
-    if type(value) is bytes or value is None:
-        return value
-    if type(value) is str:
-        return binaries.from_base64(value)
-    raise _wrong(value, BYTEA)
-
-
-def encode_uuid(value: Value) -> Value:
-    if value is None:
-        return None
-    if type(value) is str:
-        return binaries.text_to_uuid(check_text(value))
-    raise _wrong(value, UUID)
-
-
-def encode_timestamptz(value: Value) -> Value:
-    """Accepts an aware datetime, or text in the format of a literal."""
-    if value is None:
-        return None
-    if type(value) is str:
-        return moments.text_to_moment(check_text(value))
-    if isinstance(value, datetime) and value.tzinfo is not None:
-        return moments.from_datetime(value)
-    raise _wrong(value, TIMESTAMPTZ)
-
-
-# These functions convert a parameter to the engine's form, or raise BadRequest.
-ENCODE: dict[str, Callable[[Value], Value]] = {
-    INT: encode_int,
-    BIGINT: encode_bigint,
-    TEXT: encode_text,
-    BOOLEAN: encode_boolean,
-    NUMERIC: encode_numeric,
-    DOUBLE: encode_double,
-    BYTEA: encode_bytea,
-    UUID: encode_uuid,
-    TIMESTAMPTZ: encode_timestamptz,
+_ENCODERS: dict[str, dict[type, Convert]] = {
+    BOOLEAN: {bool: bool},
+    **{name: dict.fromkeys((int, float, str), partial(_to_float, name)) for name in FLOATS},
+    **{name: {str: partial(_from_iso, name)} for name in (DATE, TIME, schema.TIMESTAMP)},
+    NUMERIC: {
+        int: lambda value: numerics.stored(numerics.Number(value, 0)),
+        float: lambda value: numerics.text_to_numeric(repr(value)),
+        str: numerics.text_to_numeric,
+    },
+    BYTEA: {bytes: bytes, str: binaries.from_base64},
+    UUID: {str: binaries.text_to_uuid},
+    schema.TIMESTAMPTZ: {str: moments.text_to_moment, datetime: _from_datetime},
+    "OID": {str: str, int: str},
 }
 
-# These functions convert a non-NULL result to the client's form. The other types need no conversion.
-DECODE: dict[str, Callable[[Value], Value]] = {
+
+@lru_cache(maxsize=1024)
+def encoder(type: str) -> Convert:
+    """Returns the function that converts a parameter to the engine's form, or raises BadRequest."""
+    if type in INTEGERS:
+        return _integers(type)
+    if element := _element_of(type):
+        return _taking(type, {str: str, list: partial(_to_array, element)})
+    return _to_json if type in JSONS else _taking(type, _ENCODERS.get(type, {str: str}))
+
+
+def from_text(text: str, to: str) -> Value:
+    """Converts a key's value that a person has written. Raises BadRequest."""
+    readers = {BOOLEAN: semantics.text_to_boolean, BYTEA: binaries.text_to_bytes, DOUBLE: doubles.text_to_double}
+    return readers.get(family(to), encoder(to))(text)
+
+
+# -- to the client
+
+
+def _from_json(text: str) -> Value:
+    """Returns the text itself if no message can carry the value, which is then too deep or has a huge number."""
+    try:
+        value = json.loads(text)
+        return value if are_values([value]) and msgspec.msgpack.encode(value) else text
+    except (RecursionError, ValueError, OverflowError):
+        return text
+
+
+_DECODERS: dict[str, Convert] = {
     BOOLEAN: bool,
-    DOUBLE: lambda value: math.nan if value == doubles.NAN else value,
-    TIMESTAMPTZ: moments.to_datetime,
+    DOUBLE: float,
+    REAL: lambda value: _shortest(float(value)),
+    DATE: moments.date_to_iso,
+    TIME: moments.time_to_iso,
+    schema.TIMESTAMP: moments.to_iso,
+    schema.TIMESTAMPTZ: lambda value: moments.WORD_OF.get(value) or moments.to_datetime(value),
+    "OID": int,
+    **dict.fromkeys(JSONS, _from_json),
 }
+
+
+def _shortest(value: float) -> float:
+    """Returns the number with the fewest digits that is the same REAL, as PostgreSQL prints it."""
+    candidates = (float(f"{value:.{digits}g}") for digits in range(1, 10) if math.isfinite(value))
+    return next((each for each in candidates if abs(each) < 3.4028236e38 and _to_float(REAL, each) == value), value)
+
+
+@lru_cache(maxsize=1024)
+def decoder(type: str) -> Convert | None:
+    """Returns the function that converts a result to the client's form, or None if both forms are the same."""
+    if element := _element_of(type):
+        return partial(arrays.parse, element=result_parser(element))
+    return _DECODERS.get(type)
+
+
+def to_client(type: str, value: Value) -> Value:
+    decode = decoder(type)
+    return value if decode is None or value is None else decode(value)
+
+
+def result_parser(type: str) -> Convert:
+    """Returns the function that converts PostgreSQL's text to the client's form."""
+    parse, decode = parser(type), decoder(type)
+
+    def convert(text: str) -> Value:
+        assert decode is not None, "other types only need their parser"
+        try:
+            return decode(parse(text))
+        except NotSupported:  # a result may hold a time that no column can
+            return text
+
+    return parse if decode is None else convert
+
+
+# -- between the engine and PostgreSQL
+
+_PARSERS: dict[str, Convert] = {
+    **dict.fromkeys(INTEGERS, int),
+    **dict.fromkeys(MOMENTS, moments.parse),
+    TIME: moments.parse_time,
+    BOOLEAN: "t".__eq__,
+    DOUBLE: lambda text: doubles.stored(float(text)),
+    REAL: lambda text: _to_float(REAL, float(text)),
+    BYTEA: lambda text: bytes.fromhex(text[2:]),
+}
+_PRINTERS: dict[str, Convert] = {
+    **dict.fromkeys(MOMENTS, moments.to_iso),
+    TIME: moments.time_to_iso,
+    BYTEA: lambda value: f"\\x{value.hex()}",
+}
+
+
+def parser(type: str) -> Convert:
+    """Returns the function that converts PostgreSQL's text to the engine's form. It raises 0A000 for a time outside
+    the years 1 to 9999."""
+    return _PARSERS.get(type, str)
+
+
+def printer(type: str) -> Convert:
+    """Returns the function that converts the engine's form to text that PostgreSQL reads in the time zone UTC."""
+    if element := _element_of(type):
+        return lambda value: value if isinstance(value, str) else arrays.to_text(value, printer(element))
+    return _PRINTERS.get(type, str)

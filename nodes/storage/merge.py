@@ -6,22 +6,16 @@ whose order does not matter, are only concatenated.
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Sequence
-
-import apsw
+from collections.abc import Sequence
 
 from nodes.errors import ExpectationFailed, StoreError, fault
 from nodes.requests import Result, Value
 from nodes.sql.bound import Bound, Merge
-from nodes.sql.functions import register
-from nodes.sql.patience import HERE, TakesLong
-from nodes.sql.schema import ShardRows
-from nodes.sql.typed import quote
-from nodes.sql.types import DECODE
+from nodes.sql.patience import TakesLong
+from nodes.sql.schema import ShardRows, quote
+from nodes.sql.types import to_client
+from nodes.sql.values.functions import scratch
 from nodes.storage.sqlite_connection import collected
-
-_local = threading.local()
 
 
 def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> list[Result]:
@@ -34,7 +28,7 @@ def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> lis
         for shard in bound.fragments:
             found[number][shard] = next(remaining[f"s{shard}"])
         try:
-            results.append(_expected(bound, merge(bound, found[number])))
+            results.append(expected(bound, merge(bound, found[number])))
         except StoreError as error:
             error.info.statement = number
             raise
@@ -45,7 +39,7 @@ def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> lis
     return results
 
 
-def _expected(bound: Bound, result: Result) -> Result:
+def expected(bound: Bound, result: Result) -> Result:
     if 0 <= bound.expect_rows != result.row_count:
         raise ExpectationFailed.of_rows(bound.expect_rows, result.row_count)
     return result
@@ -53,8 +47,6 @@ def _expected(bound: Bound, result: Result) -> Result:
 
 def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
     """Merges one statement's fragments. Raises StoreError if the remaining query fails or its result is too large."""
-    if bound.kind == "ddl":
-        return Result()
     plan = bound.merge
     if len(rows) == 1:
         (answer,) = rows.values()
@@ -66,17 +58,15 @@ def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
         found = _joined(plan, rows)
         count = sum(answer.row_count for answer in rows.values())
     if plan.decode:
-        to_client = [(position, DECODE[bound.columns[position].type]) for position in plan.decode]
-        found = [_given(row, to_client) for row in found]
+        found = [_given(row, bound) for row in found]
     return Result(list(bound.columns), found, count)
 
 
-def _given(row: list[Value], give: Sequence[tuple[int, Callable[[Value], Value]]]) -> list[Value]:
+def _given(row: list[Value], bound: Bound) -> list[Value]:
     """Converts a row for the client. Works on a copy, because the shard may still hold the original."""
     row = list(row)
-    for position, to_client in give:
-        if row[position] is not None:
-            row[position] = to_client(row[position])
+    for position in bound.merge.decode:
+        row[position] = to_client(bound.columns[position].type, row[position])
     return row
 
 
@@ -87,7 +77,7 @@ def _joined(plan: Merge, rows: dict[int, ShardRows]) -> list[list[Value]]:
 
 
 def _query(plan: Merge, rows: dict[int, ShardRows]) -> list[list[Value]]:
-    connection = _connection()
+    connection = scratch()
     names = ", ".join(quote(name) for name in plan.names)
     marks = ", ".join("?" * len(plan.names))
     connection.execute(f"CREATE TABLE gathered ({names})")
@@ -99,11 +89,3 @@ def _query(plan: Merge, rows: dict[int, ShardRows]) -> list[list[Value]]:
     finally:
         cursor.close(True)  # a result that is too large is not read to its end
         connection.execute("DROP TABLE gathered")
-
-
-def _connection() -> apsw.Connection:
-    connection: apsw.Connection | None = getattr(_local, "connection", None)
-    if connection is None:
-        connection = _local.connection = apsw.Connection(":memory:")
-        register(connection, HERE)
-    return connection

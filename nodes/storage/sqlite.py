@@ -10,7 +10,6 @@ once they fill the cache SQLite writes and syncs at every step. Each evaluation 
 rolling back to a lasting savepoint rewrites every page changed since its creation (20 us).
 
 *Invariants*: every evaluation is rolled back. See also nodes/core/engine.py and sqlite_store.py.
-*Left out*: secondary indexes.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from pathlib import Path
 import apsw
 
 from nodes.core.digests import Digest, TablePart
-from nodes.core.engine import Evaluation, Marks
+from nodes.core.engine import Evaluation, Marks, Spilled
 from nodes.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef
-from nodes.storage import sqlite_empty, sqlite_tables
+from nodes.storage import sqlite_empty, sqlite_spills, sqlite_tables
 from nodes.storage.images import Change, net_images
 from nodes.storage.sqlite_connection import SqliteConnection, open_file
 from nodes.storage.sqlite_digest import digest_at
@@ -93,6 +92,9 @@ class SqliteEngine(SqliteStore):
 
     def dropped_since(self, ts: int) -> list[TableDef]:
         return self._tables.dropped_since(ts)
+
+    def defined_at(self, table: int) -> int:
+        return self._tables.defined_at(table)
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
         return self._tables.check_version(table, version, ts)
@@ -166,6 +168,28 @@ class SqliteEngine(SqliteStore):
         self._newest_ts = marks.largest_ts  # written with the applied slot
         self._marks = marks
 
+    # -- spills
+    def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
+        self.install(images, ts)
+        layout = self._tables.layouts[images[0].table]
+        self._step(lambda: sqlite_spills.hide(self._main, layout, txn, number, images, ts))
+
+    def unspill(self, txn: bytes, number: int) -> None:
+        self._step(lambda: sqlite_spills.undo(self._main, self._tables.layouts, txn, number))
+
+    def reveal(self, txn: bytes, commit_ts: int) -> None:
+        self._step(lambda: sqlite_spills.reveal(self._main, txn, commit_ts))
+
+    def spilled(self) -> dict[bytes, Spilled]:
+        return sqlite_spills.spilled(self._main)
+
+    def _step(self, step: Callable[[], None]) -> None:
+        assert self._applying, "spills are written between begin and commit"
+        try:
+            step()
+        except (apsw.Error, ReplicaStopped) as error:
+            raise self._fail(error) from error
+
     # -- forget
     def forget(self, most: int) -> bool:
         """Deletes only data below the marks, so no reader can observe when that happens."""
@@ -186,7 +210,8 @@ class SqliteEngine(SqliteStore):
 
     def _forget_rows(self, most: int) -> bool:
         try:
-            return self._tables.forget(self._marks.horizon, most)
+            horizon = self._marks.horizon
+            return self._tables.forget(horizon, most) or sqlite_spills.forget(self._main, horizon)
         except apsw.Error as error:
             raise self._fail(error) from error
 
@@ -207,7 +232,7 @@ class SqliteEngine(SqliteStore):
         main, changes = self._main, self._changes
         statement, rows = -1, []
         try:
-            self._lay_out(fragments)
+            self._lay_out(fragments, earlier)
             if not main.db.in_transaction:
                 main.execute("BEGIN")
                 list(main.execute(READS_SCHEMA))
@@ -234,9 +259,9 @@ class SqliteEngine(SqliteStore):
             main.sandbox.open()
             self._end_evaluation()
 
-    def _lay_out(self, fragments: Sequence[Fragment]) -> None:
-        """Creates the SQLite tables that the fragments need. This applies no entry, so it commits on its own."""
-        if missing := self._tables.not_laid_out(fragments):
+    def _lay_out(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> None:
+        """Creates the SQLite tables that an evaluation needs. This applies no entry, so it commits on its own."""
+        if missing := self._tables.not_laid_out(fragments, earlier):
             self._roll_back()
             self._main.execute("BEGIN IMMEDIATE")
             self._tables.lay_out(missing)
@@ -320,7 +345,7 @@ def read_at(
         if fragment.tables and ts < horizon:
             words = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
             raise SnapshotTooOld(words, statement=fragment.statement)
-        params = [*fragment.params, ts] if fragment.tables else fragment.params
+        params = [*fragment.params, *[sqlite_spills.seen_at(connection, table, ts) for table, _ in fragment.tables]]
         is_here = all(has(table) for table, _ in fragment.tables)
         holder = connection if is_here else sqlite_empty.holder_of(fragment, connection)
         with holder.patience.lasting(budget_ms):
@@ -334,6 +359,8 @@ def read_at(
 def check_counts(fragment: Fragment, count: int, changes: Sequence[Change]) -> None:
     """Raises TooLarge for too many changes, or ExpectationFailed if `count` differs from `expect_rows`."""
     if len(changes) > MOST_IMAGES:
-        raise TooLarge(f"the statements change over {MOST_IMAGES} rows on one shard: split them")
+        raise TooLarge(
+            f"the statements change over {MOST_IMAGES} rows on one shard: split them", detail={"changes": len(changes)}
+        )
     if 0 <= fragment.expect_rows != count:
         raise ExpectationFailed.of_rows(fragment.expect_rows, count)

@@ -19,8 +19,8 @@ import apsw
 import apsw.sqlite_extra
 
 from nodes.errors import ReplicaStopped, StoreDamaged, TooLarge, fault
-from nodes.sql import functions
 from nodes.sql.patience import Patience, TakesLong
+from nodes.sql.values import functions
 from nodes.storage.sqlite_errors import BROKEN, FAULTS, failure
 from nodes.storage.sqlite_sandbox import USER_TEXT, Sandbox
 
@@ -124,7 +124,7 @@ def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = F
 
 
 def keep_checksums(db: apsw.Connection) -> None:
-    """Enables checksums. An existing file without them gets them at its next VACUUM."""
+    """Enables checksums for a new file."""
     db.reserve_bytes(reserve=_CHECKSUM_BYTES)
 
 

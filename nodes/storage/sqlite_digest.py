@@ -13,8 +13,9 @@ import msgspec
 
 from nodes.core.digests import Digest, TablePart
 from nodes.errors import SnapshotTooOld
-from nodes.sql.typed import quote
+from nodes.sql.schema import quote
 from nodes.storage.sqlite_connection import SqliteConnection
+from nodes.storage.sqlite_spills import seen_at
 
 PART_ROWS, PART_BYTES = 2_000, 1 << 20  # measured: 5 ms of a helper's CPU time
 
@@ -38,8 +39,8 @@ def _digest(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) 
     for index, table in enumerate(tables):
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
-        width = len(table.keys)
-        for row in connection.execute(_rows_of(table), (ts, PART_ROWS - rows, *table.after)):
+        width, at = len(table.keys), seen_at(connection, table.table, ts)
+        for row in connection.execute(_rows_of(table), (at, PART_ROWS - rows, *table.after)):
             encoded = _encode((table.table, row))
             found.update(encoded)
             rows, size = rows + 1, size + len(encoded)

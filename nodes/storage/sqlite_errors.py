@@ -21,8 +21,8 @@ from nodes.errors import (
     StoreError,
     TooLarge,
 )
-from nodes.sql.schema import BIGINT, INT, TableDef
-from nodes.sql.types import WORDS
+from nodes.sql.schema import BIGINT, INDEX, INT, TableDef
+from nodes.sql.types import word
 from nodes.storage.sqlite_layout import BOOL, CHECK, REAL, Layout
 
 # SQL that a client sent can raise these: SQLite's errors, our functions' StoreErrors, and values that do not bind.
@@ -115,9 +115,10 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
     layout = layouts.get(place.partition("/")[0].partition(".")[0])
     if layout is None:
         return StoreError(f"an unknown constraint failed: {words}", sqlstate="XX000")
-    table, column = layout.table, place.partition(".")[2]
+    table = layout.table
+    column = next((each.name for each in table.columns if each.physical == place.partition(".")[2]), "")
     if words.startswith("UNIQUE"):
-        name = _primary_key_name(table.name)
+        name = table.key_name or _primary_key_name(table.name)
         return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
     if words.startswith("NOT NULL"):
         message = f'null value in column "{column}" of relation "{table.name}" violates not-null constraint'
@@ -140,8 +141,8 @@ def _check(layout: Layout, physical: str) -> StoreError:
 
 def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
     """A REAL in an integer column always means an overflow, because SQLite turns integers over 64 bits into REAL."""
-    expected = next((WORDS[each.type] for each in table.columns if each.name == column), "")
-    if stored == "REAL" and expected in (WORDS[INT], WORDS[BIGINT]):
+    expected = next((word(each.type) for each in table.columns if each.name == column), "")
+    if stored == "REAL" and expected in (word(INT), word(BIGINT)):
         return BadRequest(f"{expected} out of range", sqlstate="22003")
     given = {"INTEGER": "integer", "TEXT": "text", "REAL": "double precision", "BLOB": "bytea"}.get(stored, stored)
     message = f'column "{column}" is of type {expected} but expression is of type {given}'
@@ -149,7 +150,9 @@ def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
 
 
 def _violation(table: TableDef, sqlstate: str, message: str, **detail: str) -> ConstraintViolation:
-    return ConstraintViolation(message, sqlstate=sqlstate, detail={"table": table.name, **detail})
+    return ConstraintViolation(
+        message, sqlstate=sqlstate, detail={"table": (table.needs[0] if table.kind == INDEX else table.name), **detail}
+    )
 
 
 def _primary_key_name(table: str) -> str:

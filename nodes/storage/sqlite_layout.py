@@ -6,7 +6,7 @@ version has, and an UPDATE keeps the old `_ts`. `_ts` comes first, so that an ad
 
 *Invariants*: each statement is built once per table, not per call. A constraint's physical name consists of the
 physical table and a number, so SQLite's message identifies exactly one constraint.
-*Left out*: secondary indexes, unique constraints, changes of shape. See docs/architecture/4-engine.md.
+An index is a table of its own. See docs/architecture/4-engine.md.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.functions import TRUSTED
-from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, TEXT, UUID, ColumnDef, TableDef
-from nodes.sql.typed import literal, quote
+from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, TableDef, literal, quote
+from nodes.sql.types import FLOATS, STORED_AS_INTEGERS
+from nodes.sql.values.functions import TRUSTED
 
 RANGE, BOOL, REAL, CHECK = "range", "bool", "real", "check"
 SMALL_BYTES, SMALL_KEPT, LARGE_KEPT = 4 << 10, 10_000, 50  # a layout takes a few times the bytes of its definition
 
 # A DOUBLE column has the type ANY, because NaN is stored as text (nodes/sql/doubles.py).
-_STORED_AS = {TEXT: "TEXT", UUID: "TEXT", BYTEA: "BLOB", DOUBLE: "ANY"}
+_STORED_AS = {**dict.fromkeys((*STORED_AS_INTEGERS, BOOLEAN), "INTEGER"), **dict.fromkeys(FLOATS, "ANY"), BYTEA: "BLOB"}
 
 
 class Layout:
@@ -33,7 +33,8 @@ class Layout:
     extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`."""
 
     __slots__ = ("archive", "clear", "constraints", "create", "create_ends", "create_history", "find", "insert",
-                 "key_of", "prune", "remove", "replace", "stage", "stored_key_of", "table")  # fmt: skip
+                 "key_of", "prune", "remove", "replace", "restore", "stage", "stored_key_of", "table",
+                 "unarchive")  # fmt: skip
 
     def __init__(self, table: TableDef) -> None:
         self.table = table
@@ -50,12 +51,13 @@ class Layout:
         - `archive` takes (commit_ts, *key, old_ts), `remove` takes (*key, old_ts), and `find` takes (*key).
         - `replace` takes (*row, commit_ts, old_ts), and uses the row's own key.
         - `insert` takes (*row, commit_ts), and inserts nothing if the row's history reaches past commit_ts.
+        - `restore` and `unarchive` take the `_end` of the versions that they move back from the history.
         - `prune`, and `clear` for a dropped table, take (horizon, row limit).
         OR FAIL saves SQLite a statement journal, which is safe because a failed install is rolled back completely.
         """
         table, width = self.table, len(self.table.columns)
         current, history = quote(table.physical), quote(f"{table.physical}__history")
-        names = [quote(column.name) for column in table.columns]
+        names = [column.sql for column in table.columns]
         keys = [names[at] for at in table.primary_key]
         by_key = " AND ".join(f"{key} = ?" for key in keys)
         own_key = " AND ".join(f"{names[at]} = ?{at + 1}" for at in table.primary_key)
@@ -70,6 +72,8 @@ class Layout:
         self.archive = (
             f"INSERT OR FAIL INTO {history} SELECT _ts, ?, {listed} FROM {current} WHERE {by_key} AND _ts = ?"
         )
+        self.restore = f"INSERT INTO {current} SELECT _ts, {listed} FROM {history} WHERE _end = ?"
+        self.unarchive = f"DELETE FROM {history} WHERE _end = ?"
         self.remove = f"DELETE FROM {current} WHERE {by_key} AND _ts = ?"
         assigned = ", ".join([*values, f"_ts = ?{width + 1}"])
         self.replace = f"UPDATE {current} SET {assigned} WHERE {own_key} AND _ts = ?{width + 2}"
@@ -85,7 +89,7 @@ class Layout:
         parts += [_column_ddl(column, column.not_null or at in key) for at, column in enumerate(table.columns)]
         parts.append(f"PRIMARY KEY ({self._key_names()})")
         for column in table.columns:
-            name = quote(column.name)
+            name = column.sql
             if column.type == INT:
                 parts.append(self._constraint(RANGE, column.name, f"{name} BETWEEN {-(2**31)} AND {2**31 - 1}"))
             elif column.type == BOOLEAN:
@@ -93,7 +97,7 @@ class Layout:
             elif column.type == DOUBLE:
                 parts.append(self._constraint(REAL, column.name, f"typeof({name}) = 'real' OR {name} = 'NaN'"))
         # PostgreSQL checks CHECK constraints in the order of their names.
-        for check in sorted(table.checks, key=lambda check: check.name.encode()):
+        for check in sorted((each for each in table.checks if each.expression), key=lambda check: check.name.encode()):
             parts.append(self._constraint(CHECK, check.name, _checked_once(check.expression)))
         return f"CREATE TABLE {quote(table.physical)} ({', '.join(parts)}) STRICT, WITHOUT ROWID"
 
@@ -111,7 +115,7 @@ class Layout:
         return f"CONSTRAINT {quote(physical)} CHECK ({expression})"
 
     def _key_names(self) -> str:
-        return ", ".join(quote(self.table.columns[at].name) for at in self.table.primary_key)
+        return ", ".join(self.table.columns[at].sql for at in self.table.primary_key)
 
 
 def _checked_once(expression: str) -> str:
@@ -143,9 +147,9 @@ def _key_reader(positions: tuple[int, ...]) -> Callable[[Sequence[Any]], tuple[A
 
 
 def _column_ddl(column: ColumnDef, not_null: bool) -> str:
-    words = [quote(column.name), _STORED_AS.get(column.type, "INTEGER")]
+    words = [column.sql, _STORED_AS.get(column.type, "TEXT")]
     if not_null:
         words.append("NOT NULL")
-    if column.has_default:
-        words.append(f"DEFAULT {literal(column.default)}")
+    if column.has_default if column.before is None else column.older_value is not None:
+        words.append(f"DEFAULT {literal(column.older_value)}")
     return " ".join(words)

@@ -23,7 +23,7 @@ STEPS_BETWEEN_LOOKS = 500  # SQLite's virtual machine runs several million steps
 NOTHING: Sequence[tuple[int, int]] = ()
 
 _CURRENT = re.compile(r"t(\d+)_\d+")
-_READABLE = re.compile(r"t\d+_\d+(__history)?")
+_READABLE = re.compile(r"t\d+_\d+(__history|__seen)?")  # the last one exists only in a helper's memory
 _RESERVED = re.compile(r"(sqlite|engine|pragma)_", re.IGNORECASE)
 _WRITES = frozenset((apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE))
 _HARMLESS = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION))

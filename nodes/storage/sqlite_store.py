@@ -26,7 +26,6 @@ from nodes.storage.sqlite_connection import demand_checksums, keep_checksums, op
 from nodes.storage.sqlite_errors import BROKEN, failure
 
 FORMAT = 7
-WITHOUT_CHECKSUMS = 6  # this format differs only in having no checksums
 PAGE_RECORDS, PAGE_BYTES = 500, 256 << 10
 
 _STATE_TABLE = """
@@ -73,9 +72,7 @@ class SqliteStore:
     def _load(self) -> None:
         """Checks the format and loads the cached values."""
         formats = list(self._main.execute("SELECT format FROM engine_state"))
-        if formats == [(WITHOUT_CHECKSUMS,)]:
-            self._write_checksums()
-        elif formats != [(FORMAT,)]:
+        if formats != [(FORMAT,)]:
             words = f"this program reads {FORMAT}: start the version of txstore that wrote it"
             raise Corrupt(f"{self.path} has engine format {formats[0][0] if formats else 'none'}, {words}")
         if self.path is not None:
@@ -88,14 +85,6 @@ class SqliteStore:
         self._slot, self._newest = self._applied, self._epoch  # as of the last `advance`
         self._newest_ts = self._largest_ts
         self._configuration = self._changed = self._read_members()
-
-    def _write_checksums(self) -> None:
-        """Upgrades a file without checksums by rewriting it once."""
-        self._main.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # VACUUM attaches a temporary database
-        self._main.execute("VACUUM")
-        self._main.limit(apsw.SQLITE_LIMIT_ATTACHED, 0)
-        self._main.execute("UPDATE engine_state SET format = ?", (FORMAT,))
-        self._main.db.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_FULL)  # pages get their checksums in the main file
 
     def _read_members(self) -> Configuration | None:
         if not list(self._main.execute("SELECT 1 FROM sqlite_master WHERE name = 'group_members'")):

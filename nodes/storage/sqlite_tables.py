@@ -22,10 +22,11 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.errors import BadRequest, ConstraintViolation, ReplicaStopped, SnapshotTooOld
-from nodes.sql.schema import CATALOG_TABLE, AddColumns, CreateTable, Ddl, DropTable, Fragment, Image, TableDef
+from nodes.sql.schema import CATALOG_TABLE, AddColumns, Change, CreateTable, Ddl, Fragment, Image, TableDef, as_change
 from nodes.storage import sqlite_empty
 from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_layout import Layout, layout_of
+from nodes.storage.sqlite_spills import seen_at
 
 # `dropped` is 0 for a live table. A version is valid from `since` until the table's next version.
 DDL = """
@@ -37,6 +38,7 @@ CREATE TABLE engine_versions (table_id INTEGER NOT NULL, version INTEGER NOT NUL
     PRIMARY KEY (table_id, version)) STRICT, WITHOUT ROWID;
 """
 PRUNED_AT_ONCE = 200  # limits the tables per call, because each needs its own statement on the event loop
+REMOVED_AT_ONCE = 10  # the same for dropped tables, for each of which SQLite scans its whole schema
 
 
 class _Table(NamedTuple):
@@ -84,12 +86,15 @@ class SqliteTables:
             self.by_name[known.layout.table.physical] = known.layout
         elif before is not None:
             del self._tables[table], self.by_name[before.layout.table.physical]
+        old = None if before is None else before.layout.table
+        is_gone = known is None or not is_live or (old is not None and old.name != known.layout.table.name)
+        if old is not None and is_gone and old.name in self.named and self.named[old.name].id == table:
+            del self.named[old.name]  # otherwise another table has taken the name
         if known is not None and is_live:
             self.layouts[table] = known.layout
             self.named[known.layout.table.name] = known.layout.table
-        elif self.layouts.pop(table, None) is not None and before is not None:
-            if self.named[before.layout.table.name].id == table:  # otherwise a newer table has taken the name
-                del self.named[before.layout.table.name]
+        else:
+            self.layouts.pop(table, None)
         if known is not None and known.dropped:
             self._dropped[table] = None
         else:
@@ -122,14 +127,23 @@ class SqliteTables:
         if known is None or version not in dict(known.versions):
             return False
         held = [held for held, begins in known.versions if begins <= ts]
-        if not held:
-            words = f"table {known.layout.table.name} was created at {known.versions[0][1]}, after the snapshot's {ts}"
+        if not held or held[-1] < known.layout.table.complete_at:
+            since = next(begins for each, begins in known.versions if each >= known.layout.table.complete_at)
+            words = f"table {known.layout.table.name} was created at {since}, after the snapshot's {ts}"
             raise SnapshotTooOld(words)
         return version >= held[-1] and not 0 < known.dropped <= ts
 
+    def defined_at(self, table: int) -> int:
+        known = self._tables.get(table)
+        return 0 if known is None else known.versions[-1][1]
+
     def dropped_since(self, ts: int) -> list[TableDef]:
         tables = [self._tables[table] for table in self._dropped]
-        return [known.layout.table for known in tables if known.versions[0][1] <= ts < known.dropped]
+        return [
+            known.layout.table
+            for known in tables
+            if not known.layout.table.builder and known.versions[0][1] <= ts < known.dropped
+        ]
 
     # -- tables in the file
 
@@ -138,9 +152,11 @@ class SqliteTables:
         known = self._tables.get(table)
         return known is not None and known.is_laid_out and table not in self._before
 
-    def not_laid_out(self, fragments: Sequence[Fragment]) -> dict[int, None]:
-        """Returns the tables that the fragments use and that are not laid out. DDL only uses the catalog table."""
-        found: dict[int, None] = {}
+    def not_laid_out(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> dict[int, None]:
+        """Returns the tables that are not laid out, although the fragments use them or a helper process has evaluated
+        `earlier` images for them. DDL only uses the catalog table."""
+        written = dict.fromkeys([image.table for image in earlier])
+        found = {table: None for table in written if table in self._tables and not self._tables[table].is_laid_out}
         for fragment in fragments:
             for table, _ in fragment.tables:
                 known = self._tables.get(table)
@@ -169,44 +185,47 @@ class SqliteTables:
 
     def define(self, ddl: Ddl, at: int) -> None:
         """Applies DDL at the timestamp `at`. Raises apsw.Error or ReplicaStopped."""
-        execute = self._connection.execute
-        table = ddl.table_id if isinstance(ddl, DropTable) else ddl.table.id
-        known = self._tables.get(table)
-        if (known is not None) == isinstance(ddl, CreateTable) or (known is not None and known.dropped):
-            state = "not there" if known is None else "dropped" if known.dropped else "there already"
-            raise ReplicaStopped(f"{type(ddl).__name__}: table {table} is {state}")
-        if isinstance(ddl, DropTable):
-            assert known is not None, "the check above ensures that the table exists"
+        change, execute = as_change(ddl), self._connection.execute
+        for table in change.dropped:
             execute("UPDATE engine_tables SET dropped = ? WHERE id = ?", (at, table))
-            self._record_ddl(ddl.version, table, known._replace(dropped=at))
-            return
-        definition = msgspec.msgpack.encode(ddl.table)
-        layout, is_laid_out = layout_of(definition), known is not None and known.is_laid_out
-        if is_laid_out:
-            self._rewrite(layout)
-        execute("INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table, definition, int(is_laid_out)))
-        execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table, ddl.version, at))
-        versions = () if known is None else known.versions
-        self._record_ddl(ddl.version, table, _Table(layout, (*versions, (ddl.version, at)), 0, is_laid_out))
+            self._change(table, self._live(ddl, table)._replace(dropped=at))
+        for entry in change.put:
+            is_new = entry.id not in self._tables if isinstance(ddl, Change) else isinstance(ddl, CreateTable)
+            if is_new and entry.id in self._tables:
+                raise ReplicaStopped(f"{type(ddl).__name__}: table {entry.id} is there already")
+            self._put(entry, None if is_new else self._live(ddl, entry.id), at)
+        self.version = max(change.version, self.version)  # DDL on different tables may end in either order
+        execute("UPDATE engine_catalog SET version = ?", (self.version,))
 
-    def _record_ddl(self, version: int, table: int, known: _Table) -> None:
-        self.version = max(version, self.version)  # DDL on different tables may end in either order
-        self._connection.execute("UPDATE engine_catalog SET version = ?", (self.version,))
-        self._change(table, known)
+    def _live(self, ddl: Ddl, table: int) -> _Table:
+        known = self._tables.get(table)
+        if known is None or known.dropped:
+            raise ReplicaStopped(
+                f"{type(ddl).__name__}: table {table} is {'not there' if known is None else 'dropped'}"
+            )
+        return known
+
+    def _put(self, table: TableDef, known: _Table | None, at: int) -> None:
+        execute, definition = self._connection.execute, msgspec.msgpack.encode(table)
+        layout, is_laid_out = layout_of(definition), known is not None and known.is_laid_out
+        if known is not None and is_laid_out and known.layout.create != layout.create:
+            self._rewrite(layout)
+        execute("INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table.id, definition, int(is_laid_out)))
+        execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table.id, table.version, at))
+        versions = () if known is None else known.versions
+        self._change(table.id, _Table(layout, (*versions, (table.version, at)), 0, is_laid_out))
 
     def attempt(self, ddl: Ddl) -> bool:
-        """Tries out DDL, and raises ConstraintViolation if existing rows violate it. Returns True if it changed the
-        schema in the current local transaction, which the caller must then roll back."""
-        if isinstance(ddl, DropTable):
-            return False
-        layout = Layout(ddl.table)
+        """Tries out DDL, and raises ConstraintViolation if existing rows violate an AddColumns. Returns True if it
+        changed the schema in the current local transaction, which the caller must then roll back."""
         if isinstance(ddl, AddColumns) and self._tables[ddl.table.id].is_laid_out:
-            self._rewrite(layout)
+            self._rewrite(Layout(ddl.table))
             refuse_misfits(self._connection, ddl, self.layouts[ddl.table.id].table, ddl.table.physical)
             return True
         if isinstance(ddl, CreateTable) and ddl.table.id in self._tables:
             raise BadRequest("relation already exists", sqlstate="42P07")
-        sqlite_empty.connection_with(layout)
+        for table in as_change(ddl).put:
+            sqlite_empty.connection_with(Layout(table))
         return False
 
     def _rewrite(self, layout: Layout) -> None:
@@ -232,11 +251,12 @@ class SqliteTables:
                 return True
         if len(due) > PRUNED_AT_ONCE:
             return True
-        for table in [table for table in self._dropped if self._tables[table].dropped <= horizon]:
+        expired = [table for table in self._dropped if self._tables[table].dropped <= horizon]
+        for table in expired[:REMOVED_AT_ONCE]:
             left -= self._remove(table, horizon, left)
             if left <= 0:
                 return True
-        return False
+        return len(expired) > REMOVED_AT_ONCE
 
     def _prune(self, table: int, horizon: int, most: int) -> int:
         """Deletes expired history, and returns the number of deleted rows."""
@@ -244,7 +264,7 @@ class SqliteTables:
             del self._aged[table]
             return 0
         layout = self._tables[table].layout
-        removed = self._run(layout.prune, (horizon, most))
+        removed = self._run(layout.prune, (seen_at(self._connection, table, horizon), most))
         if removed < most:
             self._aged[table] = horizon
             if not list(self._connection.execute(f"SELECT 1 FROM {layout.table.physical}__history LIMIT 1")):

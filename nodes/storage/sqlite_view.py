@@ -8,6 +8,8 @@ the replica, and produces the same images.
                                 2. The UPDATE runs there; the pre-update hook reports what it changed.
                                 3. Rows of store.t2_1 that have one of its new keys are copied, too, and it runs again.
 
+A SELECT that searches such a table copies nothing. It reads a view of the rows in memory and the store's other rows.
+
 *Invariants*: the store is never written. All reads of one evaluation see the state that was committed when it began.
 The caller holds locks on everything that the statements read, so that state is still current when the answer arrives.
 Each row is fetched only once, so later statements see the changes of earlier ones.
@@ -16,6 +18,7 @@ Each row is fetched only once, so later statements see the changes of earlier on
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,9 +28,8 @@ import msgspec
 from nodes.core.digests import Digest, TablePart
 from nodes.core.engine import Evaluation
 from nodes.errors import ErrorInfo, StoreError
-from nodes.sql.binding import last_parameter
-from nodes.sql.schema import AddColumns, Ddl, DropTable, Fragment, Image, ShardRows, TableDef
-from nodes.sql.typed import literal, quote
+from nodes.sql.fast.expressions import last_parameter
+from nodes.sql.schema import AddColumns, Ddl, Fragment, Image, ShardRows, TableDef, as_change, literal, quote
 from nodes.storage.images import Change, net_images
 from nodes.storage.sqlite import check_counts, read_at
 from nodes.storage.sqlite_connection import open_beside
@@ -49,7 +51,7 @@ class StoreView:
         self._layouts: dict[tuple[int, int], Layout] = {}  # by table and version
         self._fetched: dict[int, Layout] = {}  # the tables that this evaluation has in memory
         self._changes: list[Change] = []
-        self._catalog: tuple[int, list[TableDef]] = -1, []  # the cached catalog version and its tables
+        self._entries: dict[tuple[int, int], TableDef] = {}  # by id and version
 
     def close(self) -> None:
         self._connection.close()
@@ -62,10 +64,21 @@ class StoreView:
         return int(version)
 
     def tables(self) -> list[TableDef]:
-        if self._catalog[0] != (version := self.catalog_version):
-            definitions = self._connection.execute("SELECT definition FROM engine_tables WHERE dropped = 0")
-            self._catalog = version, [msgspec.msgpack.decode(each, type=TableDef) for (each,) in definitions]
-        return self._catalog[1]
+        """Decodes only the definitions that are new since the last call."""
+        execute, known = self._connection.execute, self._entries
+        newest = "SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id) FROM engine_tables"
+        self._entries = {
+            key: known.get(key) or self._definition(key[0]) for key in list(execute(f"{newest} WHERE dropped = 0"))
+        }
+        return list(self._entries.values())
+
+    def _definition(self, table: int) -> TableDef:
+        ((definition,),) = self._connection.execute("SELECT definition FROM engine_tables WHERE id = ?", (table,))
+        return msgspec.msgpack.decode(definition, type=TableDef)
+
+    def defined_at(self, table: int) -> int:
+        ((since,),) = self._connection.execute("SELECT max(since) FROM engine_versions WHERE table_id = ?", (table,))
+        return int(since or 0)
 
     def dropped_since(self, ts: int) -> list[TableDef]:
         begin = "SELECT min(since) FROM engine_versions WHERE table_id = id"
@@ -127,15 +140,37 @@ class StoreView:
             self._try(fragment.ddl)
         if not fragment.sql:
             return ShardRows([], 0)
+        rows = self._search(fragment)
+        if rows is None:
+            self._fetch_for(fragment)
+            rows = self._change(fragment) if fragment.writes else self._select(fragment)
+        count = self._connection.db.changes() if fragment.writes else len(rows)
+        check_counts(fragment, count, self._changes)
+        return ShardRows(rows, count)
+
+    def _fetch_for(self, fragment: Fragment) -> None:
         for table, version in fragment.tables:
             if not self._is_laid_out(table):
                 self._make(self._layout(table, version))  # the table has no rows yet
             elif fragment.writes or table in self._fetched:
                 self._fetch(self._layout(table, version), fragment)
-        rows = self._change(fragment) if fragment.writes else self._select(fragment)
-        count = self._connection.db.changes() if fragment.writes else len(rows)
-        check_counts(fragment, count, self._changes)
-        return ShardRows(rows, count)
+
+    def _search(self, fragment: Fragment) -> list[list[Any]] | None:
+        """Runs a SELECT on a view of its changed table, so that a LIMIT ends it early. Returns None for any other
+        fragment, and after an error, which the stored version of a changed row may have caused."""
+        if fragment.writes or fragment.point or len(fragment.tables) != 1:
+            return None
+        layout = self._fetched.get(fragment.tables[0][0])
+        if layout is None or not self._is_laid_out(layout.table.id):
+            return None
+        name, keys = layout.table.physical, ", ".join(_keys(layout.table))
+        both = f"SELECT * FROM main.{name} UNION ALL SELECT * FROM store.{name} WHERE {_is_unseen(layout.table)}"
+        self._connection.execute(f"CREATE TEMP VIEW {name} AS {both} ORDER BY {keys}")
+        rows = None
+        with suppress(StoreError):
+            rows = self._select(fragment)
+        self._connection.execute(f"DROP VIEW temp.{name}")
+        return rows
 
     def _select(self, fragment: Fragment) -> list[list[Any]]:
         """Runs a SELECT. If there are in-memory tables, it is prepared again, or it would still read the store's."""
@@ -214,7 +249,8 @@ class StoreView:
 
     def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any]) -> None:
         keys, seen = ", ".join(_keys(table)), _seen(table)
-        found = f"SELECT * FROM (SELECT * FROM store.{table.physical}{condition}) WHERE ({keys}) NOT IN {seen}"
+        matching = f"(SELECT * FROM store.{table.physical}{condition}) AS {table.physical}"
+        found = f"SELECT * FROM {matching} WHERE {_is_unseen(table)}"
         values = tuple(params[: last_parameter(condition)])
         self._connection.is_trusting = True  # these rows were checked when they were written
         try:
@@ -231,32 +267,25 @@ class StoreView:
     def _taken_keys(self, changes: Sequence[Change]) -> list[tuple[Layout, tuple[Any, ...]]]:
         """Returns the new keys that collide with unfetched rows of the store."""
         found = []
-        for name, old, new in changes:
-            layout = next(layout for layout in self._fetched.values() if layout.table.physical == name)
-            if new is None or (old is not None and layout.stored_key_of(old) == layout.stored_key_of(new)):
-                continue
-            table, key = layout.table, layout.stored_key_of(new)
-            if not self._is_laid_out(table.id):
-                continue
-            same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(table)))
-            seen = f"SELECT 1 FROM {_seen(table)} WHERE {same}"
-            if list(
-                self._connection.execute(
-                    f"SELECT 1 FROM store.{table.physical} WHERE {same} AND NOT EXISTS ({seen})", key
-                )
-            ):
-                found.append((layout, key))
+        for layout in self._fetched.values():
+            table, name, key_of = layout.table, layout.table.physical, layout.stored_key_of
+            written = [(old, key_of(new)) for changed, old, new in changes if changed == name and new is not None]
+            keys = [key for old, key in written if old is None or key_of(old) != key]
+            if keys and self._is_laid_out(table.id):
+                same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(table)))
+                unseen = f"NOT EXISTS (SELECT 1 FROM {_seen(table)} WHERE {same})"
+                taken = f"SELECT {', '.join(_keys(table))} FROM store.{name} WHERE {same} AND {unseen}"
+                found += [(layout, key) for key in self._connection.cursor.executemany(taken, keys)]
         return found
 
     # -- definitions
 
     def _try(self, ddl: Ddl) -> None:
         """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
-        if isinstance(ddl, DropTable):
-            return
-        self._connection.execute("SAVEPOINT trial")
-        self._connection.execute(Layout(ddl.table).create)
-        self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # another statement may create or use the table
+        for table in as_change(ddl).put:
+            self._connection.execute("SAVEPOINT trial")
+            self._connection.execute(Layout(table).create)
+            self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # another statement may use the table
         if isinstance(ddl, AddColumns) and self._is_laid_out(ddl.table.id):
             added = ddl.table.columns[-ddl.added :]
             values = "".join(f", {literal(column.default)} AS {quote(column.name)}" for column in added)
@@ -283,7 +312,7 @@ class StoreView:
 
 
 def _keys(table: TableDef) -> list[str]:
-    return [quote(table.columns[at].name) for at in table.primary_key]
+    return [table.columns[at].sql for at in table.primary_key]
 
 
 def _seen(table: TableDef) -> str:
@@ -291,6 +320,12 @@ def _seen(table: TableDef) -> str:
     return f"main.{table.physical}__seen"
 
 
+def _is_unseen(table: TableDef) -> str:
+    """Returns a condition for a stored row. With composite keys, NOT IN would scan all fetched keys for each row.
+    So would this form without the `+`, because the fetched keys have no affinity."""
+    same = " AND ".join(f"seen.{key} = +{table.physical}.{key}" for key in _keys(table))
+    return f"NOT EXISTS (SELECT 1 FROM {_seen(table)} AS seen WHERE {same})"
+
+
 def _only_unseen(table: TableDef, condition: str) -> str:
-    keys, asked = ", ".join(_keys(table)), condition.removeprefix(" WHERE ")
-    return f" WHERE CASE WHEN ({keys}) IN {_seen(table)} THEN 0 ELSE ({asked}) END"
+    return f" WHERE CASE WHEN {_is_unseen(table)} THEN ({condition.removeprefix(' WHERE ')}) END"

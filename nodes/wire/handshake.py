@@ -35,7 +35,7 @@ from nodes.wire.credentials import NODE as NODE
 from nodes.wire.credentials import OPERATOR as OPERATOR
 from nodes.wire.credentials import Secrets, lines_of
 from nodes.wire.frames import FORMAT, FrameError
-from nodes.wire.vocabulary import OF_0_1_0, Vocabulary
+from nodes.wire.vocabulary import Vocabulary
 
 NONCE_BYTES = 32
 
@@ -88,7 +88,7 @@ class _About(msgspec.Struct, array_like=True, frozen=True):
     node: int
     cluster: bytes
     incarnation: bytes
-    vocabulary: Vocabulary | None = OF_0_1_0
+    vocabulary: Vocabulary | None = None
 
 
 class _Opening(msgspec.Struct, array_like=True, frozen=True):

@@ -14,7 +14,7 @@ from tests.api.test_errors import check_problem
 
 def test_a_table_is_shown_with_its_values_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:
     column = {"name": "id", "type": "BIGINT", "nullable": False, "has_default": True, "default": str(2**60)}
-    column["default_is_now"] = False
+    column |= {"default_is_now": False, "default_sql": None}
     expected = {
         "name": "accounts",
         "version": 2,

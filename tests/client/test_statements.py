@@ -13,7 +13,7 @@ import pytest
 from nodes.client import Cluster
 from nodes.client.statements import statement
 from nodes.errors import BadRequest
-from nodes.requests import Request, Statement
+from nodes.requests import MOST_DEPTH, Request, Statement
 from tests.client.fake_node import FakeNode
 
 MakeNode = Callable[..., FakeNode]
@@ -53,7 +53,7 @@ def test_parameters_that_are_not_a_list_are_refused(node: MakeNode, client: Make
     assert n1.connections == 0
 
 
-@pytest.mark.parametrize("second", ["SELECT 2", ("SELECT $1", 2), ("SELECT $1", [[2]])])
+@pytest.mark.parametrize("second", ["SELECT 2", ("SELECT $1", 2), ("SELECT $1", [{2: 2}])])
 def test_the_error_gives_the_index_of_the_malformed_statement(node: MakeNode, client: MakeClient, second: Any) -> None:
     with pytest.raises(BadRequest) as refused:
         client(node(1)).execute_many([("SELECT 1", []), second])
@@ -67,7 +67,9 @@ def nested(depth: int) -> list[Any]:
     return value
 
 
-@pytest.mark.parametrize("value", [[1], (1,), {1}, {1: 2}, {"a": 1}, nested(982), nested(10_000), object()], ids=type)
+@pytest.mark.parametrize(
+    "value", [{1: 2}, [object()], nested(MOST_DEPTH), nested(982), nested(10_000), object()], ids=type
+)
 def test_a_parameter_of_an_unsupported_type_is_refused(node: MakeNode, client: MakeClient, value: Any) -> None:
     n1 = node(1)
     for params, name in (([1, value], "2"), ({"b": value}, "b")):
@@ -85,6 +87,11 @@ class Words(str):
 
 def test_types_that_are_sent_as_text_or_bytes_are_accepted() -> None:
     values = [UUID(int=1), Decimal("1.5"), date(2026, 1, 1), Words("x"), bytearray(b"x"), datetime.now(UTC), None, True]
+    assert statement("SELECT 1", values).params == values
+
+
+def test_arrays_and_json_are_accepted() -> None:
+    values = [[1], (1,), {"a": [UUID(int=1), {"b": None}]}, nested(MOST_DEPTH - 1)]
     assert statement("SELECT 1", values).params == values
 
 

@@ -30,7 +30,7 @@ from nodes.errors import (
 from nodes.requests import COMMITTED
 from nodes.wire.ages import Ages
 from tests.e2e.rest import PATH, Door
-from tests.e2e.schedules import FINAL, Answer, Run, Schedule
+from tests.e2e.schedules import Answer, Run, Schedule
 
 PATIENCE_S = 30.0
 PATIENCE_MS = 30_000
@@ -188,7 +188,8 @@ def play(
     secret: bytes,
 ) -> Played:
     """Runs the schedule on the rows that `setup` creates. The first session in `seniority` is the oldest."""
-    observer.execute_many([(sql, []) for sql in ("delete from test", *setup)], timeout=PATIENCE_S)
+    emptying = [f"delete from {name}" for name in schedule.tables.names]
+    observer.execute_many([(sql, []) for sql in (*emptying, *setup)], timeout=PATIENCE_S)
     age = dict(zip(seniority, ages(observer, secret, len(seniority)), strict=True))
     actors = {name: Actor(session(name), observer) for name in schedule.sessions}
     asked: dict[int, Future[Answer | None]] = {}
@@ -205,7 +206,7 @@ def play(
     committed = [name for name, actor in actors.items() if actor.is_committed]
     began = {name: actor.has_begun_at for name, actor in actors.items()}
     ended = {name: actor.is_told_at for name, actor in actors.items()}
-    final = [list(row) for row in observer.query(FINAL, timeout=PATIENCE_S)]
+    final = [list(row) for row in observer.query(schedule.tables.final, timeout=PATIENCE_S)]
     lost = {name: actor.lost for name, actor in actors.items() if actor.lost is not None}
     return Played(Run(schedule, setup, answers, committed, began, ended, final), blocked, lost)
 

@@ -79,9 +79,16 @@ def all_take_part() -> None:
 
 def the_trace_shows_what_the_databases_did() -> None:
     from txstore.atomic import distributed_atomic
+    from txstore.atomic.decisions import prefix
     from txstore.client import cluster
     from txstore.transactional import current
 
+    def decisions() -> set[tuple[object, ...]]:
+        rows = cluster().query("SELECT id, part FROM txstore_decisions WHERE database <> 'veto'")
+        return {tuple(row) for row in rows}
+
+    prefix(cluster())  # creates the table, if this case is the first
+    of_other_cases = decisions()
     with distributed_atomic(using=BOTH):
         move("traced")
         in_store("traced")
@@ -92,7 +99,7 @@ def the_trace_shows_what_the_databases_did() -> None:
         assert time.monotonic() < deadline, steps
         time.sleep(0.1)
         steps = {(step.group, step.step) for step in cluster().trace(id).steps}
-    assert not cluster().query("SELECT id FROM txstore_decisions WHERE alias = 'left' AND database <> 'veto'")[:]
+    assert decisions() <= of_other_cases
 
 
 def one_database_and_the_store() -> None:

@@ -53,6 +53,8 @@ class Image:
         (directory / venv.lstrip("/")).mkdir(parents=True, exist_ok=True)
         python = [] if sys.base_prefix == "/usr" else ["--ro-bind", sys.base_prefix, sys.base_prefix]
         mine = ["--ro-bind", str(directory / place.lstrip("/")), place, "--ro-bind", sys.prefix, venv]
+        if Path(sys.prefix, "postgres").is_dir():  # the image has no such build, which only runs where it was installed
+            mine += ["--tmpfs", f"{venv}/postgres"]
         return [*python, *mine]
 
     def initial(self, volume: str) -> tuple[int, int, int]:
@@ -193,7 +195,7 @@ class Containers:
         user, become = _as_user(ours and self.root.built is not None)
         sandbox = [
             "bwrap", *SPACES, *user, "--proc", "/proc", "--dev", "/dev",
-            *(self.root.binds if ours else _binds(Path("/"))), *self._mounts(name, service),
+            *(self.root.binds if ours else _binds(Path("/"))), *self._mounts(name, service), *self._users(ours),
             "--chdir", settings.workdir if ours else "/", "--clearenv", *given,
         ]  # fmt: skip
         return Container(name, sandbox, become, command, self.directory / f"{name}.log")
@@ -220,6 +222,14 @@ class Containers:
             os.chown(folder, owner, group)
             folder.chmod(mode)
         return folder
+
+    def _users(self, ours: bool) -> list[str]:
+        """Gives the imitated user the name that the Dockerfile gives it. A node's PostgreSQL needs one."""
+        if not ours or self.root.built is not None:
+            return []
+        file = self.directory / "passwd"
+        file.write_text(f"txstore:x:{USER}:{USER}::/nonexistent:/usr/sbin/nologin\n")
+        return ["--ro-bind", str(file), "/etc/passwd"]
 
     def _hosts(self, name: str, service: dict[str, Any]) -> Path:
         services = self.compose["services"]

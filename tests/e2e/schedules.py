@@ -21,6 +21,18 @@ FINAL = "select * from test"
 _LOCKS = re.compile(r" for (update|no key update|share|key share)$")
 
 Answer = list[list[int]] | int  # the rows of a SELECT, in any order; or how many rows were changed
+REFUSED = -1  # this answer means that a constraint has refused the statement
+
+
+class Tables(NamedTuple):
+    """`names` lists children before their parents, and the query `final` returns the rows of all."""
+
+    create: tuple[str, ...] = (TABLE,)
+    names: tuple[str, ...] = ("test",)
+    final: str = FINAL
+
+
+TEST = Tables()
 
 
 class Step(NamedTuple):
@@ -34,6 +46,7 @@ class Schedule(NamedTuple):
     name: str
     title: str
     steps: tuple[Step, ...]
+    tables: Tables = TEST
 
     @property
     def sessions(self) -> list[str]:
@@ -63,14 +76,14 @@ def placed(sql: str, keys: dict[str, int]) -> str:
     return sql
 
 
-def read(text: str) -> dict[str, Schedule]:
+def read(text: str, tables: Tables = TEST) -> dict[str, Schedule]:
     """Parses a file and returns its schedules by name."""
     found: dict[str, Schedule] = {}
     for block in re.split(r"\n\n+", re.sub(r"^#.*\n", "", text, flags=re.MULTILINE).strip()):
         head, *lines = block.splitlines()
         name, _, title = head.partition(": ")
         steps = tuple(Step(*line.strip().split(" ", 1)) for line in lines)
-        found[name] = Schedule(name, title, steps)
+        found[name] = Schedule(name, title, steps, tables)
     return found
 
 
@@ -79,21 +92,34 @@ SCHEDULES = read(Path(__file__).with_suffix(".txt").read_text())
 
 def answer(database: sqlite3.Connection, sql: str) -> Answer:
     """Runs a statement without its locking clause, which has no effect in a serial run."""
-    cursor = database.execute(_LOCKS.sub("", sql))
+    try:
+        cursor = database.execute(_LOCKS.sub("", sql))
+    except sqlite3.IntegrityError:
+        return REFUSED
     return cursor.rowcount if cursor.description is None else sorted(map(list, cursor.fetchall()))
+
+
+def created(tables: Tables, setup: list[str]) -> sqlite3.Connection:
+    database = sqlite3.connect(":memory:", isolation_level=None)
+    for sql in ("pragma foreign_keys = on", *tables.create, *setup):
+        database.execute(sql)
+    return database
 
 
 def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, Answer], list[list[int]]]:
     """Runs the transactions serially in this order, and returns their answers and the final rows."""
-    database = sqlite3.connect(":memory:", isolation_level=None)
+    database = created(run.schedule.tables, run.setup)
     answers: dict[int, Answer] = {}
-    for sql in (TABLE, *run.setup):
-        database.execute(sql)
     for session in order:
+        database.execute("begin")
         for place, step in enumerate(run.schedule.steps):
             if step.session == session and step.sql not in ("begin", "commit", "rollback"):
                 answers[place] = answer(database, step.sql)
-    final = answer(database, FINAL)
+        answer(database, "commit")
+        if database.in_transaction:  # a deferred constraint has refused the commit
+            database.close()
+            return {}, []
+    final = answer(database, run.schedule.tables.final)
     database.close()
     assert isinstance(final, list), "a SELECT gives rows"
     return answers, final

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import stat
 from collections.abc import Iterator
+from uuid import uuid4
 
 import pytest
 
@@ -148,6 +149,16 @@ def test_a_reader_reads_and_does_not_write(doors: dict[str, Door], kept: Door) -
     mixed = reader.transact(("SELECT * FROM kept", []), ("DELETE FROM kept", []))
     check_problem(mixed, 403, "forbidden", "42501")
     assert kept.rows("SELECT * FROM kept") == [[1, 1]]
+
+
+def test_a_key_does_not_make_a_reader_take_locks(doors: dict[str, Door], kept: Door) -> None:
+    def send(sql: str) -> Answer:
+        body = json.dumps({"statements": [{"sql": sql}]}).encode()
+        return doors["reader"].ask("POST", "/api/v1/transactions", body, Idempotency_Key=str(uuid4()))
+
+    read = send("SELECT * FROM kept")
+    assert (read.status, read.body["id"]) == (200, ""), "only a read of a snapshot has no id"
+    check_problem(send("DELETE FROM kept"), 403, "forbidden", "42501")
 
 
 def test_a_writer_writes_and_a_user_without_permissions_can_do_nothing(doors: dict[str, Door], kept: Door) -> None:

@@ -50,6 +50,7 @@ def test_each_bar_is_checked_and_a_miss_is_reported() -> None:
         ("contended-1", "contended-postgres"): 0.5,
         ("contended-3", "contended-postgres"): 0.2,
         ("atomic-3", "atomic-2pc"): 0.5,
+        ("reads-3", "reads-postgres"): 0.5,
     }
     for bar in report.FASTER:
         for rate, met in ((100 * bar.bar, True), (100 * bar.bar - 0.1, False)):
@@ -66,7 +67,8 @@ def test_a_figure_is_judged_by_its_worst_round() -> None:
     bars = {(bar.subject, bar.figure): bar.bar for bar in report.AT_MOST}
     assert bars == {
         ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
-        ("up", "cpu_percent"): 5, ("up", "ready_s"): 12,
+        ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("queries", "new_text_ms"): 2, ("queries", "join_ms"): 5,
+        ("loading", "load_s"): 5, ("loading", "revenue_s"): 2,
     }  # fmt: skip
     for (subject, figure), bar in bars.items():
         blank = {other: 0.0 for of, other in bars if of == subject}
@@ -101,7 +103,7 @@ def test_every_subject_runs_and_its_result_is_kept(tmp_path: Path, part: int) ->
 
 
 def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
-    kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", "nodes", "up")
+    kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", "nodes", "queries", "up", "loading")
     assert len(kept["verdicts"]) == len(report.AT_MOST)
     (up,) = [figure for figure in kept["figures"] if figure["subject"] == "up"]
     assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "worker", "beat"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import shutil
 import subprocess
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from nodes import compiled
+from nodes.compile import _modules
 from nodes.core.raft import replica
 from tests.tidy import ROOT
 
@@ -53,6 +55,20 @@ def test_machine_code_passes_the_tests_of_the_cores(copy: Path) -> None:
     told = run("-m", "pytest", "-p", "tests.compiled", *CORES)
     assert told.returncode == 0, told.stdout
     assert f"nodes: {copy}\n" in told.stdout
+
+
+def test_no_compiled_coroutine_is_suspended_while_it_handles_an_exception() -> None:
+    found = [
+        f"{module}:{inner.lineno}"
+        for module in _modules()
+        for node in ast.walk(ast.parse(module.read_text()))
+        if isinstance(node, ast.Try)
+        for part in (*node.handlers, *node.finalbody)
+        for inner in ast.walk(part)
+        if isinstance(inner, ast.Await | ast.AsyncFor | ast.AsyncWith | ast.Yield | ast.YieldFrom)
+    ]
+    assert _modules()
+    assert found == [], "leave the handler first; nodes/compile.py says why"
 
 
 def test_a_missing_compiler_is_reported_and_nothing_changes(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
     local_cluster: LocalCluster, made_at: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
-        near = until_near(client, made_at)
+        near = until_near(client, any_node.execute_many([(ALL, ())]).session_token)  # other tests change the rows too
         value = near.results[0].rows[0][1] + 1
         written = any_node.execute_many([("UPDATE near SET value = $1", [value])])
         with alone(local_cluster, node):

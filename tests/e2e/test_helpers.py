@@ -18,6 +18,7 @@ from tests.e2e.cluster import LocalCluster, descendants, served
 
 WAIT_S = 60.0
 ROWS = 3_000
+POINT_READ = "SELECT value FROM long_ones WHERE id = 1"
 # This takes minutes in total. Each LIKE takes about a millisecond, and SQLite can be interrupted only between them.
 SLOW = " AND ".join(f"repeated NOT LIKE '%{'a_' * (80 + number)}c%'" for number in range(20))
 
@@ -32,23 +33,23 @@ def table(local_cluster: LocalCluster) -> Iterator[Cluster]:
         yield client
 
 
-def helpers(cluster: LocalCluster) -> dict[int, float]:
-    """Returns the CPU seconds of each helper process, by pid."""
+def processes(cluster: LocalCluster, *names: str) -> dict[int, float]:
+    """Returns the CPU seconds of each of the nodes' processes that has one of these names, by pid."""
     found: dict[int, float] = {}
-    nurseries = [pid for node in cluster.processes.values() for pid in descendants(node.pid)[:1]]
-    for pid in (pid for nursery in nurseries for pid in descendants(nursery)):
+    for pid in (pid for node in cluster.processes.values() for pid in descendants(node.pid)):
         try:
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            name, _, rest = Path(f"/proc/{pid}/stat").read_text().rpartition(")")
         except (FileNotFoundError, ProcessLookupError):
             continue  # it has ended
-        found[pid] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        if name.endswith(names):
+            found[pid] = sum(map(int, rest.split()[11:13])) / os.sysconf("SC_CLK_TCK")
     return found
 
 
 def are_at_rest(cluster: LocalCluster) -> bool:
-    before = helpers(cluster)
+    before = processes(cluster, "txstore-helper", "postgres")
     time.sleep(0.5)
-    after = helpers(cluster)
+    after = processes(cluster, "txstore-helper", "postgres")
     return all(seconds - before.get(pid, 0.0) < 0.1 for pid, seconds in after.items())
 
 
@@ -59,19 +60,23 @@ def are_at_rest(cluster: LocalCluster) -> bool:
         f"UPDATE long_ones SET value = 1 WHERE {SLOW}",
         f"SELECT id FROM long_ones WHERE {SLOW} FOR UPDATE",
         f"DELETE FROM long_ones WHERE {SLOW}",
+        "SELECT sum(n) FROM generate_series(1, 100000) AS n, generate_series(1, 100000) AS m",
     ],
-    ids=["read", "update", "locked read", "delete"],
+    ids=["read", "update", "locked read", "delete", "in PostgreSQL"],
 )
 def test_a_long_statement_blocks_no_reads_and_stops_at_its_timeout(
     local_cluster: LocalCluster, table: Cluster, sql: str
 ) -> None:
+    for node in local_cluster.numbers:
+        with local_cluster.client(node) as client:
+            client.query(POINT_READ, timeout=30.0)  # from now on it needs no helper
     led = {group["group"]: group["leader"] for group in local_cluster.status()["groups"]}
     with ThreadPoolExecutor(1) as pool:
         long_one = pool.submit(table.execute, sql, timeout=4.0)
         took = []
         while not long_one.done():
             begun = time.monotonic()
-            table.query("SELECT value FROM long_ones WHERE id = 1", timeout=30.0)
+            table.query(POINT_READ, timeout=30.0)
             took.append(time.monotonic() - begun)
         with pytest.raises(StoreError) as caught:
             long_one.result()
@@ -104,7 +109,7 @@ def test_killing_a_helper_fails_only_its_statement(local_cluster: LocalCluster, 
         asked = pool.submit(table.execute, f"UPDATE long_ones SET value = 2 WHERE {SLOW}", timeout=20.0)
         deadline = time.monotonic() + WAIT_S
         while not asked.done():
-            for pid in helpers(local_cluster):
+            for pid in processes(local_cluster, "txstore-helper"):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             time.sleep(0.05)

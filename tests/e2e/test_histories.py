@@ -27,7 +27,7 @@ def test_histories_under_faults_have_no_anomaly(cluster: FaultyCluster) -> None:
     findings = histories.one_round(cluster, clients=2, tell=print)
     print(histories.summary(findings), cluster.proxies.summary(), sep="\n")
     assert histories.failures(findings) == []
-    assert len(findings) == 7
+    assert len(findings) == 9
     assert {"all", "dropped", "delayed", "repeated"} <= cluster.proxies.counts.keys()
     cluster.wait_ready(60, caught_up=True)
 

@@ -15,7 +15,7 @@ from nodes.errors import StoreError
 from tests.e2e.harm import planning
 from tests.e2e.harm.attack import READER, WRITER, all_attacks
 from tests.e2e.harm.field import READERS, Field, prepared
-from tests.e2e.harm.others import READ, TRANSFER, Others, figures
+from tests.e2e.harm.others import KINDS, Others, figures
 from tests.e2e.harm.play import play
 from tests.e2e.harm.table import together_lines
 from tests.e2e.rest import PATH, Answer, Door
@@ -44,7 +44,7 @@ def unnoticed(ground: Field) -> Iterator[None]:
         yield
         until = time.monotonic()
         assert others.wait_calm(BACK_S) is not None
-        for kind in (READ, TRANSFER):
+        for kind in KINDS:
             met = figures(others.between(since, until, kind))
             print(kind, met)
             assert met.refused == []

@@ -77,17 +77,17 @@ def said(web: WebServer) -> Said:
 
 
 def test_it_reports_each_workload_and_drops_its_tables(said: Said, web: WebServer, local_cluster: LocalCluster) -> None:
-    assert said.text.count("no anomaly") == 7
+    assert said.text.count("no anomaly") == 9
     assert said.text.rstrip().endswith("The clients' history is strictly serializable.")
     with local_cluster.client() as client:
         assert [table.name for table in client.tables() if table.name.startswith("txstore_selfcheck_")] == []
-    assert (said.health["state"], said.health["enabled"], len(said.health["subjects"])) == ("ok", False, 7)
+    assert (said.health["state"], said.health["enabled"], len(said.health["subjects"])) == ("ok", False, 9)
     verdicts = json.loads(
         web.manage("shell", "-v", "0", "-c", "import json; from monitoring.models import SelfCheck;"
                    "print(json.dumps(list(SelfCheck.objects.exclude(run__startswith='planted')"
                    ".values_list('workload', 'state', 'happened'))))")
     )  # fmt: skip
-    assert len(verdicts) == 7
+    assert len(verdicts) == 9
     assert all(state == "ok" and happened > 0 for _, state, happened in verdicts)
 
 
@@ -144,10 +144,12 @@ def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Bro
     [
         ("prefix-under-an-intention", ("predicate",)),
         ("snapshot-does-not-wait-for-those-in-flight", ("bank", "register")),
+        ("shop-parent-not-locked", ("foreign-key",)),
+        ("unique-index-takes-duplicates", ("unique",)),
     ],
 )
 def test_a_bug_that_is_planted_into_real_nodes_is_found(tmp_path: Path, bug: str, workloads: tuple[str, ...]) -> None:
-    (patch,) = [path for path in PATCHES if path.stem == bug]
+    (patch,) = [path for path in (*PATCHES, *Path(__file__).with_name("planted").rglob("*.patch")) if path.stem == bug]
     code = copy_with(patch, tmp_path / "code")
     with served(tmp_path / "home", code=code) as cluster, cluster.client() as client:
         found: list[Finding] = []

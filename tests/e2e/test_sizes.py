@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.client import Cluster, Transaction
+from nodes.client import Cluster
 from nodes.errors import BadRequest, TooLarge
 
 MIB = 1 << 20
@@ -41,17 +41,16 @@ def test_the_combined_result_of_many_reads_is_limited(rows: Cluster) -> None:
         rows.execute_many([("SELECT s FROM large WHERE id = 1", [])] * 100, timeout=30)
 
 
-def test_an_interactive_transaction_is_refused_when_it_has_grown_too_large(rows: Cluster) -> None:
+def test_only_each_call_of_an_interactive_transaction_is_limited(rows: Cluster) -> None:
     rows.execute("CREATE TABLE grown (part INT, id INT, s TEXT, PRIMARY KEY (part, id)) SHARD BY (part)")
-
-    def grow(txn: Transaction) -> None:
-        for number in range(4):
-            txn.execute("INSERT INTO grown VALUES (1, $1, $2)", [number, "y" * (3 * MIB)])
-
-    with pytest.raises(TooLarge, match="split it"):
-        rows.run(grow, timeout=30)
+    inserts = [("INSERT INTO grown VALUES (1, $1, $2)", [number, "y" * (3 * MIB)]) for number in range(4)]
+    at_once = "INSERT INTO grown VALUES (1, 0, $1), (1, 1, $1), (1, 2, $1), (1, 3, $1)"
+    with pytest.raises(TooLarge, match="allowed at once: split them"):
+        rows.run(lambda txn: txn.execute(at_once, ["y" * (3 * MIB)]), timeout=30)
     assert is_served(rows)
     assert rows.query("SELECT count(*) FROM grown")[0] == [0]
+    rows.run(lambda txn: [txn.execute(*each) for each in inserts], timeout=30)
+    assert rows.query("SELECT count(*) FROM grown")[0] == [4]
 
 
 def test_an_error_shortens_a_long_value(rows: Cluster) -> None:

@@ -13,8 +13,8 @@ from uuid import uuid4
 import pytest
 
 from nodes.client import Cluster
-from nodes.errors import Unavailable
-from nodes.runtime.node import open_store
+from nodes.errors import ConstraintViolation, NotSupported
+from nodes.runtime.node import MUST_NOT_RUN, open_store
 from nodes.version import VERSION
 from tests.e2e import bank
 from tests.e2e.admin import AdminDoor
@@ -73,7 +73,7 @@ def test_up_continues_with_a_home_that_the_previous_release_left_in_a_crash(prev
     with running(home, previous, signal.SIGKILL) as old:
         with Cluster.connect(",".join(home.node_addresses()), secret=home.cluster_secret_file) as client:
             bank.create(client, home.shape().shards)
-            assert client.status().get("version", "0.1.0") == PREVIOUS
+            assert client.status()["version"] == PREVIOUS
         token = old.ask("POST", "/api/v1/tokens", b"{}").body["token"]
         first = send(old, add(-5, 1), add(5, 2), key=key).body
         rows = old.rows(everything)
@@ -92,19 +92,22 @@ def test_up_continues_with_a_home_that_the_previous_release_left_in_a_crash(prev
 
 
 def check_mixed(cluster: LocalCluster, upgraded: set[int]) -> None:
-    """Asks every node questions that only this version knows."""
+    """Checks the versions, that reports cover all nodes, and that only the last node finishes the upgrade."""
     versions = [VERSION if node in upgraded else PREVIOUS for node in cluster.numbers]
     with cluster.client(min(upgraded)) as client:
         eventually(lambda: [node["version"] for node in client.status()["nodes"]] == versions)
-        eventually(lambda: set(client.running().silent) == set(cluster.numbers) - upgraded)
-    with cluster.client() as client:
-        for _ in cluster.numbers:  # the client starts at another node each time
-            eventually(lambda: sum(each.name == "txstore_build_info" for each in client.metrics()) == len(upgraded))
-    for node in set(cluster.numbers) - upgraded:
-        with cluster.client(node) as client:
-            assert client.status()["ready"]
-            with pytest.raises(Unavailable, match="upgrade it"):
-                client.metrics(timeout=0.3)
+        eventually(lambda: not client.running().silent)
+        eventually(lambda: sum(each.name == "txstore_build_info" for each in client.metrics()) == len(versions))
+    eventually(lambda: all(cluster.statistics(node)["upgraded"] == (PREVIOUS not in versions) for node in upgraded))
+
+
+def refusal(cluster: LocalCluster, node: int, code: Path) -> str:
+    """Starts a node that must refuse its data, and returns what it prints."""
+    command = [sys.executable, "-m", "nodes", "serve", "--config", cluster.home(node) / "config.toml"]
+    ended = subprocess.run(command, cwd=code, capture_output=True, text=True, timeout=60, check=False)
+    assert (ended.returncode, "Traceback" in ended.stderr) == (74, False), ended.stderr
+    assert "start the version of txstore that wrote it" in ended.stderr
+    return ended.stderr
 
 
 def test_nodes_are_upgraded_one_by_one_under_load_and_can_go_back(previous: Path, tmp_path: Path) -> None:
@@ -136,6 +139,84 @@ def test_nodes_are_upgraded_one_by_one_under_load_and_can_go_back(previous: Path
         assert faults(cluster.directory) == []
         for node in cluster.numbers:
             assert "not a message" not in (cluster.home(node) / "log").read_text()
+        assert cluster.stop(2) == 0
+        refusal(cluster, 2, previous)
+
+
+OLD_TABLES = [
+    """CREATE TABLE "Goods" (kind TEXT, id INT, price DOUBLE PRECISION NOT NULL DEFAULT 1.5 CHECK (price > 0),
+        code UUID, picture BYTEA, sold BOOLEAN DEFAULT false, at TIMESTAMPTZ DEFAULT now(), PRIMARY KEY (kind, id),
+        CHECK (kind LIKE 'k%' AND id BETWEEN 1 AND 1000)) SHARD BY (id)""",
+    "CREATE TABLE kinds (name TEXT PRIMARY KEY)",
+    "INSERT INTO kinds VALUES ('k1'), ('k2')",
+    """INSERT INTO "Goods" (kind, id, picture) VALUES ('k1', 1, '\\x00ff'), ('k1', 2, NULL), ('k2', 3, NULL)""",
+    'ALTER TABLE "Goods" ADD COLUMN stock BIGINT NOT NULL DEFAULT 7',
+]
+
+
+def test_tables_of_the_previous_release_get_the_new_sql(previous: Path, tmp_path: Path) -> None:
+    join = 'SELECT name, sum(stock), max(price) FROM kinds JOIN "Goods" ON kind = name GROUP BY 1 ORDER BY 1'
+    copy = 'INSERT INTO "Goods" (kind, id) SELECT kind, id + $1 FROM "Goods"'
+    with served(tmp_path / "home", shards=2, code=previous, restart_s=None) as cluster:
+        with cluster.client() as client:
+            for sql in OLD_TABLES:
+                client.execute(sql)
+        cluster.code = ROOT
+        for node in cluster.numbers:
+            assert cluster.stop(node) == 0
+            cluster.start(node)
+            cluster.wait_ready(caught_up=True)
+            with cluster.client(node) as client:
+                assert [[name, int(stock), price] for name, stock, price in client.query(join)] == [
+                    ["k1", 14, 1.5], ["k2", 7, 1.5]
+                ]  # fmt: skip
+                if node != cluster.numbers[-1]:
+                    with pytest.raises(NotSupported, match="finish the upgrade first"):
+                        client.execute("CREATE TABLE early (id INT)")
+        eventually(lambda: all(cluster.statistics(node)["upgraded"] for node in cluster.numbers))
+        with cluster.client() as client:
+            assert client.execute(copy, [10]).row_count == 3
+            client.execute('CREATE UNIQUE INDEX ON "Goods" (id)')
+            client.execute('ALTER TABLE "Goods" ADD FOREIGN KEY (kind) REFERENCES kinds, ADD weight NUMERIC')
+            with pytest.raises(NotSupported, match="create the table anew"):
+                client.execute('ALTER TABLE "Goods" ALTER price TYPE NUMERIC')
+            for wrong, sqlstate in (("'k1', 2000", "23514"), ("'k2', 1", "23505"), ("'k3', 5", "23503")):
+                with pytest.raises(ConstraintViolation) as caught:
+                    client.execute(f'INSERT INTO "Goods" (kind, id) VALUES ({wrong})')
+                assert caught.value.info.sqlstate == sqlstate
+            row = client.query('SELECT price::text, picture, sold, stock FROM "Goods" WHERE id = 1')[0]
+            assert row == ["1.5", b"\x00\xff", False, 7]
+        assert faults(cluster.directory) == []
+
+
+def test_a_new_cluster_is_upgraded_and_stays_so_while_a_node_is_down(previous: Path, tmp_path: Path) -> None:
+    with served(tmp_path / "home", shards=1, restart_s=None, constants={"segment_bytes": 4_096}) as cluster:
+        cluster.kill(3)
+        assert [cluster.statistics(node)["upgraded"] for node in (1, 2)] == [True, True]
+        with cluster.client(1) as client:
+            client.execute("CREATE TABLE notes (id UUID PRIMARY KEY)")
+
+            def has_deleted_its_first_segments() -> bool:
+                client.execute("INSERT INTO notes VALUES ($1)", [uuid4()])
+                return cluster.statistics(1)["journal"]["segment"] > cluster.statistics(1)["journal"]["released"] > 3
+
+            eventually(has_deleted_its_first_segments)
+        assert (cluster.stop(2), cluster.stop(1)) == (0, 0)
+        refusal(cluster, 1, previous)
+        cluster.start(1)
+        eventually(lambda: cluster.statistics(1)["upgraded"])
+
+
+def test_an_upgraded_cluster_turns_a_new_node_of_the_previous_release_away(previous: Path, tmp_path: Path) -> None:
+    with served(tmp_path / "home", nodes=1, shards=1, replicas=1, restart_s=None) as cluster:
+        with cluster.operator() as operator:
+            cluster.code = previous
+            cluster.join(2)
+            cluster.part(2)
+            eventually(lambda: operator.status()["waiting"])
+            operator.add_node(2)
+        assert cluster.wait_ended(2) == MUST_NOT_RUN
+        assert "upgrade this node" in (cluster.home(2) / "log").read_text()
 
 
 def test_a_node_refuses_data_of_a_newer_version_and_keeps_it(tmp_path: Path) -> None:
@@ -143,18 +224,10 @@ def test_a_node_refuses_data_of_a_newer_version_and_keeps_it(tmp_path: Path) -> 
         cluster.stop(1)
         data = cluster.home(1) / "data"
         (store,) = data.glob("engines/s1.*.db")
-
-        def refusal() -> str:
-            command = [sys.executable, "-m", "nodes", "serve", "--config", cluster.home(1) / "config.toml"]
-            ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-            assert (ended.returncode, "Traceback" in ended.stderr) == (74, False), ended.stderr
-            assert "start the version of txstore that wrote it" in ended.stderr
-            return ended.stderr
-
         with closing(open_store("s1", store)) as opened:
             opened._main.execute("UPDATE engine_state SET format = 99")
         before = store.read_bytes()
-        assert "engine format 99" in refusal()
+        assert "engine format 99" in refusal(cluster, 1, ROOT)
         assert store.read_bytes() == before
         subprocess.run([sys.executable, "-c", ADD_UNKNOWN_RECORD, data], cwd=ROOT, check=True)
-        assert "the journal has a record that this version does not know" in refusal()
+        assert "the journal has a record that this version does not know" in refusal(cluster, 1, ROOT)

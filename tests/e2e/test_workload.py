@@ -12,7 +12,7 @@ from playwright.sync_api import Browser, expect
 
 from nodes.client import Cluster
 from nodes.errors import BadRequest, Forbidden, TransactionAborted
-from nodes.workload import READING, Search
+from nodes.workload import READING, Period, Search
 from tests.e2e.browser import Window
 from tests.e2e.cluster import LocalCluster
 from tests.e2e.test_supervisor import eventually
@@ -170,3 +170,23 @@ def test_a_caller_cannot_choose_the_codec(web: WebServer, parameter: str) -> Non
         with closing(http.client.HTTPConnection(web.address)) as connection:
             connection.request(method, path, "{}", headers)
             assert connection.getresponse().status == status
+
+
+def test_gathered_statements_are_counted_and_computed_defaults_are_listed(client: Cluster) -> None:
+    client.execute("CREATE TABLE mails (id INT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, address TEXT UNIQUE)")
+    assert [column.has_default for column in client.table("mails").columns] == [True, False]
+    for number in range(10):
+        client.execute("INSERT INTO mails (address) VALUES ($1)", [str(number)])
+
+    periods: list[Period] = []
+
+    def writes() -> int:
+        periods.extend(client.statistics({each.node: each.number for each in periods}).periods)
+        return sum(each.writes for period in periods for each in period.shards if each.table == "mails")
+
+    eventually(lambda: writes() == 10, WAIT_S)
+
+
+def test_a_query_after_a_schema_change_in_one_request_gets_advice(client: Cluster) -> None:
+    with pytest.raises(BadRequest, match="separate requests"):
+        client.execute_many([("CREATE TABLE soon (id INT)", []), ("INSERT INTO soon VALUES (1)", [])])

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from monitoring.checks import canary
-from monitoring.checks.canary import FILL, LOOK, MAKE, MOVE, ROWS, SUM, Canary
+from monitoring.checks.canary import FILL, LOOK, MOVE, ROWS, SUM, Canary
 from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError, Unavailable
 from nodes.requests import COMMITTED, Fate, Reply, Request, Result
+from nodes.workload import MAKE_CANARY
 
 TXN = "t" + "a" * 40
 
@@ -32,7 +33,7 @@ class FakeStore:
         assert 0 < request.timeout_ms <= 3_000
         if self.fails.get(sql):
             raise self.fails[sql].pop(0)
-        if sql == MAKE:
+        if sql == MAKE_CANARY:
             self._make()
         elif not self.exists:
             raise BadRequest("relation does not exist", sqlstate="42P01")
@@ -91,7 +92,7 @@ def test_the_first_trial_makes_the_table_and_its_rows():
     store = FakeStore()
     trial = Canary(store).run()
     assert (trial.state, trial.words[:22]) == ("ok", "committed on s1 and s2")
-    assert store.said.count(MAKE) == store.said.count(FILL) == 1
+    assert store.said.count(MAKE_CANARY) == store.said.count(FILL) == 1
 
 
 def test_later_trials_make_nothing_and_the_table_never_grows(store):
@@ -100,7 +101,7 @@ def test_later_trials_make_nothing_and_the_table_never_grows(store):
         one = Canary(store, pair)
         assert one.run().state == "ok"
         pair = one.pair
-    assert MAKE not in store.said
+    assert MAKE_CANARY not in store.said
     assert store.said.count(LOOK) == 2  # where the rows live is looked up once
     assert len(store.turns) == ROWS
 

@@ -18,11 +18,35 @@ from django.db.migrations.recorder import MigrationRecorder
 from nodes.runtime.messages import VOCABULARY
 from nodes.version import VERSION
 from nodes.wire.frames import MAX_HANDSHAKE_BYTES
-from nodes.wire.vocabulary import OF_0_1_0, can_answer, fields_of
+from nodes.wire.vocabulary import can_answer, fields_of
 from tests.releases import PREVIOUS, formats, unpack_previous
 from tests.tidy import ROOT
 from txstore.config.home import Home, HomeError
 
+# The upgrade writes its record once all nodes run this version. Everything else needs `is_upgraded`. Only a Change sets
+# the new fields of a table, and tests/sim/test_upgrading.py shows that none is sent before.
+OF_A_TABLE = [
+    *(
+        f"TableDef.{name}"
+        for name in ["kind", "word", "sql_name", "script", "needs", "detail", "key_name", "complete_at", "builder"]
+    ),
+    *(
+        f"TableDef.columns: VarTupleType.0: ColumnDef.{name}"
+        for name in ("before", "stored_as", "is_hidden", "is_generated", "default_sql")
+    ),
+]
+WITH_A_TABLE = ("", "PrepareTxn.ddl: CreateTable.table: ", "PrepareTxn.ddl: AddColumns.table: ")
+PLANNED = {
+    "wire": [f"{name}.fragments: ListType.0: Fragment.ddl: Change is new" for name in ("Execute", "SnapshotRead")],
+    "stored": [
+        "Upgrading is new",
+        "Spill is new",
+        "Unspill is new",
+        "Result.next is new",  # a key keeps results as opaque bytes, and older gateways ignore the field
+        "PrepareTxn.ddl: Change is new",
+        *(f"{place}{field} is new" for place in WITH_A_TABLE for field in OF_A_TABLE),
+    ],
+}
 A, B = ("a", int), ("b", int, 0)
 
 
@@ -39,16 +63,12 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 @pytest.mark.parametrize("where", ["wire", "stored"])
 def test_no_type_has_changed_in_a_way_that_breaks_a_mixed_cluster(previous: dict[str, Any], where: str) -> None:
     pairs = zip(previous[where], formats.describe()[where], strict=True)
-    assert [words for old, new in pairs for words in formats.breaks(old, new, is_stored=where == "stored")] == []
+    found = [words for old, new in pairs for words in formats.breaks(old, new, is_stored=where == "stored")]
+    assert sorted(found) == sorted(PLANNED[where])
 
 
 def test_files_frames_and_the_placement_of_keys_are_unchanged(previous: dict[str, Any]) -> None:
     assert formats.describe()["fixed"] == previous["fixed"]
-
-
-def test_the_vocabulary_that_is_assumed_of_0_1_0_is_its_real_one(previous: dict[str, Any]) -> None:
-    real = [{int(key.split()[1]): len(parts) for key, (_, parts) in each.items()} for each in previous["wire"][:2]]
-    assert real == [OF_0_1_0.from_nodes, OF_0_1_0.from_clients]
 
 
 def test_the_vocabulary_fits_into_a_handshake() -> None:

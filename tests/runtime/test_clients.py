@@ -9,17 +9,19 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from nodes import ids
 from nodes.errors import ErrorInfo, StoreError, Unavailable
 from nodes.gateway.attempts import HOME
-from nodes.requests import Reply, Request, Statement
+from nodes.requests import MOST_DEPTH, Reply, Request, Statement
 from nodes.runtime.clients import Clients
 from nodes.runtime.load import Load
 from nodes.runtime.messages import answers
 from nodes.wire.credentials import CLIENT, OPERATOR
 from nodes.wire.protocol import AskStatus, Call, Done, Failed, Named, Within
+from tests.client.test_statements import nested
 
 SECRETS = {CLIENT: b"the secret of clients", OPERATOR: b"the secret of operators"}
 REPLY = Reply("t1", "committed", 7, 1, ["s1"], [])
@@ -109,8 +111,8 @@ def failure(line: Line) -> ErrorInfo:
     return told.error
 
 
-@pytest.mark.parametrize("params", [[1, [2]], [{"a": 1}], {"a": [1]}])
-def test_a_nested_parameter_is_refused_before_it_is_encoded(params: Any) -> None:
+@pytest.mark.parametrize("params", [[1, nested(MOST_DEPTH)], [{1: 1}], {"a": [{"b": msgspec.msgpack.Ext(1, b"")}]}])
+def test_a_parameter_that_is_no_value_is_refused_before_it_is_encoded(params: Any) -> None:
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
     for message in (Call(7, Request(statements, key="a key")), Within(7, "t1", 0, statements=statements)):
         line, gateway, survey = Line(is_open=True), SimpleNamespace(), None

@@ -50,14 +50,14 @@ def _group(code: int, first: int, last: int, bytes_each: int) -> Any:
     )  # fmt: skip
     return SimpleNamespace(
         code=code, stopped="", log=log, applied_slot=last, synced_slot=last, sync_begun_at=0, applied_at=0,
-        grown_bytes=0,
+        grown_bytes=0, machine=None,
         transfer=SimpleNamespace(oldest_slot=lambda: None), store=SimpleNamespace(sync=lambda: last),
         flush=lambda: None,
     )  # fmt: skip
 
 
 def look(driver: Driver, boundaries: list[Boundary]) -> Compaction:
-    compaction = Compaction(driver, [], boundaries)  # type: ignore[arg-type]
+    compaction = Compaction(driver, list, boundaries)  # type: ignore[arg-type]
     driver.now += LOOK_TICKS
     compaction.tick()
     if compaction.records():
@@ -85,7 +85,7 @@ def test_nothing_is_released_without_known_boundaries() -> None:
 
 def test_a_few_small_entries_are_rewritten_to_free_a_segment() -> None:
     driver = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: 40})
-    compaction = Compaction(driver, [], [Boundary(2, {BUSY: 1_000, IDLE: 40})])  # type: ignore[arg-type]
+    compaction = Compaction(driver, list, [Boundary(2, {BUSY: 1_000, IDLE: 40})])  # type: ignore[arg-type]
     driver.now += LOOK_TICKS
     compaction.tick()
     written = [decode for decode in compaction.records() if len(decode) > 100]
@@ -121,7 +121,7 @@ def test_a_log_is_not_rewritten_during_a_store_transfer() -> None:
     driver.groups[BUSY].stopped = "it cannot apply, so it cannot compact"
     driver.groups[BUSY].transfer.oldest_slot = lambda: 1
     known = [Boundary(segment, {BUSY: segment, IDLE: 9}) for segment in range(2, 20)]
-    compaction = Compaction(driver, [], known)  # type: ignore[arg-type]
+    compaction = Compaction(driver, list, known)  # type: ignore[arg-type]
     for _ in range(3 * URGED_LOOKS):
         driver.now += LOOK_TICKS
         compaction.tick()

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
+import signal
 import socket
+import subprocess
+from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import msgspec
 import pytest
 
+from nodes.core.work import ReadRows
 from nodes.errors import StoreError
+from nodes.helpers import debts, pool
 from nodes.helpers.pool import Helpers
+from nodes.helpers.priority import LOWEST
 from nodes.helpers.tasks import Answer, MergeRows, Ready, Task, replies
 from nodes.wire.frames import encode_frame
 
 TASK = Task("", MergeRows([], {}))
+SCAN = Task("", ReadRows([], 0))
 
 
 class SlowNursery:
@@ -81,3 +90,144 @@ def test_a_helper_that_ends_before_it_is_ready_is_replaced() -> None:
         await until(lambda: found)
 
     asyncio.run(scene())
+
+
+class Scene:
+    """Runs a pool whose helpers are real processes that sleep or compute, while the test speaks for them."""
+
+    def __init__(self) -> None:
+        self.nursery = SlowNursery()
+        self.helpers = Helpers(self.nursery, asyncio.get_running_loop())  # type: ignore[arg-type]
+        self.processes: list[subprocess.Popen[bytes]] = []
+        self.answered: list[int] = []
+
+    def ask(self, user: int) -> Callable[[], None]:
+        return self.helpers.ask(TASK, msgspec.Raw, user, 30.0, lambda found, error: self.answered.append(user))
+
+    async def new_helper(self, *command: str) -> socket.socket:
+        await until(lambda: len(self.nursery.born) > len(self.processes))
+        helper = self.nursery.born[len(self.processes)]
+        self.processes.append(subprocess.Popen(command or ["sleep", "60"]))
+        say(helper, Ready(self.processes[-1].pid))
+        return helper
+
+    def is_lowered(self, number: int) -> bool:
+        return os.getpriority(os.PRIO_PROCESS, self.processes[number].pid) == LOWEST
+
+    def close(self) -> None:
+        for process in self.processes:
+            process.kill()
+            process.wait()
+
+
+async def gets_task(helper: socket.socket) -> None:
+    await until(lambda: select.select([helper], [], [], 0)[0])
+    assert helper.recv(1 << 16)
+
+
+def test_a_long_task_lowers_its_helper_which_then_serves_only_heavy_users(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(debts, "SHARE", 0.001)  # the user stays heavy for the rest of the test
+
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            scene.ask(user=1)
+            await gets_task(low := await scene.new_helper("sha256sum", "/dev/zero"))
+            await until(lambda: scene.is_lowered(0))
+            await asyncio.sleep(pool.LONG_S)
+            say(low, Answer())
+            await until(lambda: scene.answered == [1])
+
+            scene.ask(user=2)
+            await gets_task(await scene.new_helper())
+            scene.ask(user=1)
+            await gets_task(low)
+            await asyncio.sleep(2 * pool.LONG_S)
+            assert not scene.is_lowered(1), "a task that only waits keeps its priority"
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("share", [0.001, 1_000.0], ids=["users stay heavy", "users are light again at once"])
+def test_long_tasks_wait_for_each_other_and_short_ones_pass_them(monkeypatch: pytest.MonkeyPatch, share: float) -> None:
+    monkeypatch.setattr(debts, "SHARE", share)
+    for name, value in {"MOST": 3, "MOST_LOW": 2, "MOST_LONG": 1, "MANY_LOW": 1}.items():
+        monkeypatch.setattr(pool, name, value)
+
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            scene.ask(user=1)
+            await gets_task(low := await scene.new_helper("sha256sum", "/dev/zero"))
+            await until(lambda: os.sched_getscheduler(scene.processes[0].pid) == os.SCHED_IDLE)
+            scene.ask(user=2)
+            await gets_task(await scene.new_helper("sha256sum", "/dev/zero"))
+            await until(lambda: scene.processes[1].poll() == -signal.SIGKILL)
+            await asyncio.sleep(2 * debts.EVERY_S)
+
+            scene.ask(user=2)
+            await gets_task(short := await scene.new_helper())
+            say(short, Answer())
+            await until(lambda: scene.answered == [2])
+            assert scene.helpers.count_waiting() == 1
+            say(low, Answer())
+            await gets_task(low)
+            say(low, Answer())
+            await until(lambda: scene.answered == [2, 1, 2])
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize(("debtors", "light_after_s"), [(1, 1.5), (10, 15.0)])
+def test_debtors_share_the_time_that_pays_their_debts(debtors: int, light_after_s: float) -> None:
+    owed = debts.Debts(0.0)
+    for lane in range(debtors):
+        owed.charge(lane, 1.0, 0.0)
+    owed.pay(light_after_s - 0.1)
+    assert all(map(owed.is_heavy, range(debtors)))
+    owed.pay(light_after_s + 0.1)
+    assert not any(map(owed.is_heavy, range(debtors)))
+
+
+def test_a_modest_lane_stays_light_among_thirty_heavy_ones() -> None:
+    owed = debts.Debts(0.0)
+    for second in range(100):
+        for lane in range(30):
+            owed.charge(lane, 1.0, second)
+        owed.charge("modest", 0.015, second)
+        assert owed.is_heavy(0)
+        assert not owed.is_heavy("modest")
+
+
+@pytest.mark.parametrize("ends_in_time", [True, False])
+def test_an_abandoned_task_costs_its_helper_only_if_it_runs_on(ends_in_time: bool) -> None:
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            cancel = scene.ask(user=1)
+            await gets_task(helper := await scene.new_helper())
+            cancel()
+            if ends_in_time:
+                say(helper, Answer())
+            await until(lambda: not scene.helpers.count_busy())
+            await asyncio.sleep(2 * pool.GRACE_S)
+            if ends_in_time:
+                assert scene.processes[0].poll() is None
+            else:
+                assert scene.processes[0].wait(30) == -signal.SIGKILL
+            assert scene.answered == []
+
+    asyncio.run(play())
+
+
+def test_a_users_scans_do_not_hold_up_that_users_other_tasks() -> None:
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            for _ in range(5):
+                scene.helpers.ask(SCAN, msgspec.Raw, 1, 30.0, lambda found, error: None)
+            for _ in range(pool.OF_ONE_LANE):
+                await gets_task(await scene.new_helper())
+            scene.ask(user=1)
+            await gets_task(helper := await scene.new_helper())
+            say(helper, Answer())
+            await until(lambda: scene.answered == [1])
+            assert scene.helpers.count_waiting() == 5 - pool.OF_ONE_LANE
+
+    asyncio.run(play())

@@ -14,9 +14,8 @@ from nodes.gateway.catalog import Catalog
 from nodes.gateway.questions import FreshCatalog
 from nodes.reports import listing
 from nodes.requests import Table, TableColumn
-from nodes.sql.ddl import SYSTEM_TABLE
 from nodes.sql.keys import shard_of_slot, slots_of_shard
-from nodes.sql.schema import SHARD_SLOTS, CheckDef, ColumnDef, TableDef
+from nodes.sql.schema import SHARD_SLOTS, SYSTEM_TABLE, CheckDef, ColumnDef, TableDef
 from nodes.wire.protocol import AskTables
 
 

@@ -51,9 +51,9 @@ def test_only_its_user_and_an_operator_may_use_a_transaction() -> None:
 
 @pytest.mark.parametrize("verb", [RUN, COMMIT, ROLLBACK, SAVE, BACK_TO])
 def test_any_node_refuses_requests_in_the_transaction_of_another_user(verb: int) -> None:
-    parts: Any = (Elsewhere(), None, None, None)
+    gateway: Any = SimpleNamespace(surroundings=Elsewhere(), attempts=None, inquiries=None)
     told: list[Any] = []
-    Sessions(*parts).within(Within(1, ids.to_text(TXN), verb, user=MALLORY), told.append)
+    Sessions(gateway).within(Within(1, ids.to_text(TXN), verb, user=MALLORY), told.append)
     assert isinstance(told[0], Forbidden)
 
 

@@ -23,7 +23,8 @@ from nodes.core.txn.messages import (
 from nodes.errors import DID_NOT_HAPPEN, Conflict, ConflictInfo, ErrorInfo
 from nodes.gateway.refusals import CAUSES, MOST_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
-from nodes.sql.schema import ColumnDef, TableDef
+from nodes.sql.gather import indexes
+from nodes.sql.schema import INDEX, ColumnDef, Index, IndexKey, TableDef
 
 TXN, OTHER = (ids.mint(5, 7, 1, counter, "s1", b"cluster") for counter in (9, 1))
 WINNER = ids.to_text(OTHER)
@@ -60,6 +61,15 @@ def test_the_message_names_the_row_the_key_prefix_or_the_table() -> None:
     assert "needs the row (place, at, tag) = (it, 2026-01-02 00:00:00+00:00," in told(WOUNDED, 3)[1]
     assert "needs the key prefix (place) = (it) of visits" in told(WOUNDED, 1)[1]
     assert "needs table visits," in told(WOUNDED)[1]
+
+
+def test_the_message_shows_the_values_of_an_index_key() -> None:
+    detail = Index((IndexKey("lower(place)", "TEXT"), IndexKey("n", "INT"), IndexKey("n * 0.5", "NUMERIC")))
+    columns = indexes.columns_of(detail, VISITS)
+    index = TableDef(5, "by_place", 5, 1, columns, (0, 1, 2, 3), (0,), kind=INDEX, detail=detail)
+    key = keys.encode(["BYTEA"] * 4, indexes.entry(index, ["it", None, "1.5"], VALUES)[:4])
+    error = error_of(Refused(TXN, "s1", WOUNDED, winner=OTHER, table=5, key=key), {5: index}.get)
+    assert "needs the key (lower(place), n, n * 0.5) = (it, None, ?) of index by_place" in str(error)
 
 
 def test_a_table_that_this_node_does_not_know_has_no_name_and_no_key() -> None:

@@ -13,7 +13,7 @@ ADDRESSES = {1: ("127.0.0.1", 7101), 2: ("127.0.0.1", 7102)}
 
 def answer(**facts: object) -> status.Status:
     told = {"boot": 3, "ready": True, "journal": {"free_bytes": 7}, "waiting": [], "leaving": [], "gone": []}
-    return status.of_nothing() | told | facts
+    return status.of_nothing() | told | {"version": "0.3.0"} | facts
 
 
 @pytest.mark.parametrize(

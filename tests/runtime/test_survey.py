@@ -31,6 +31,7 @@ def own_status(node: int) -> dict[str, Any]:
     doubt = {"count": 0, "oldest_ms": 0}
     return {
         "node": node,
+        "version": "0.3.0",
         "boot": 1,
         "ready": True,
         "waiting": [],

@@ -3,10 +3,11 @@
 `python -m tests.sim --seeds N [--first F] [--profile P]` runs many seeds.
 `python -m tests.sim --seed S [--profile P] [--without NUMBERS] [--trace]` runs one, optionally without some events.
 
-Half of the seeds are fixed (0, 1, …) and half are random. With --first, all are fixed. Each failure is printed with the
-command that replays it. The first failure of each invariant is shrunk, and its last steps are charted. A table then
-shows how often each important branch was reached (coverage.py). With at least ENOUGH seeds and no --profile, a branch
-that was never reached also counts as a failure.
+Half of the seeds are fixed (0, 1, …) and half are random. A tenth as many fixed ones that spill are added (spills.py).
+With --first, all are fixed, and none is added. Each failure is printed with the command that replays it. The first
+failure of each invariant is shrunk, and its last steps are charted. A table then shows how often each important branch
+was reached (coverage.py). With at least ENOUGH seeds and no --profile, a branch that was never reached also counts as a
+failure.
 """
 
 from __future__ import annotations
@@ -18,18 +19,20 @@ import sys
 import time
 from collections import Counter
 
-from tests.sim import coverage
+from tests.sim import coverage, spills
 from tests.sim.chart import chart
 from tests.sim.failure import explain
 from tests.sim.faults import PROFILES
 from tests.sim.record import Recorder
 from tests.sim.report import Report
 from tests.sim.schedule import numbers_of
+from tests.sim.shop.traffic import BUSY
 from tests.sim.shrink import BUDGET_S
 from tests.sim.simulation import simulate
 
 PROCESSES = 2
 ENOUGH = 200
+BUSY_EVERY = 25  # there is one more run, with the profile "shop", for this many seeds
 
 
 def _one(task: tuple[int, str]) -> Report:
@@ -85,7 +88,8 @@ def main() -> int:
     committed = 0
     reached: Counter[str] = Counter()
     with multiprocessing.Pool(PROCESSES) as pool:
-        tasks = [(seed, arguments.profile) for seed in fixed + fresh]
+        tasks = [(seed, arguments.profile) for seed in (*fixed, *fresh, *spills.SEEDS[: len(fresh) // 5])]
+        tasks += [(BUSY[seed], "") for seed in (fixed + fresh)[::BUSY_EVERY] if not arguments.profile]
         for report in pool.imap_unordered(_one, tasks):
             committed += report.committed
             reached += report.reached
@@ -95,7 +99,9 @@ def main() -> int:
     seconds = time.monotonic() - began
     print("\n".join(coverage.table(reached)))
     print(f"{len(tasks)} seeds, {len(failed)} failed, {committed} transactions committed, {seconds:.0f} s")
-    missing = coverage.missing(reached) if len(tasks) >= ENOUGH and not arguments.profile else []
+    missing = coverage.missing(reached) if arguments.seeds >= ENOUGH and not arguments.profile else []
+    if not any(seed in spills.SEEDS for seed, _ in tasks):
+        missing = [name for name in missing if "spill" not in name]
     if missing:
         print("never reached:", ", ".join(missing))
     _explain_first(failed, arguments.shrink)

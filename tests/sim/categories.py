@@ -73,6 +73,12 @@ TRANSACTIONS = (
     "savepoint gone back to",
     "statement failed in an interactive transaction",
     "asked again in an interactive transaction",
+    "spills committed",
+    "spills undone for a savepoint",
+    "spills undone after an abort",
+    "spills undone by a new leader",
+    "transaction ended while it spilled",
+    "snapshot read beside spills",
     "the past read",
     "the past read at replicas",
     "read of what is no past refused",
@@ -143,4 +149,17 @@ CHECKS = (  # the checks count these situations themselves
     "dependency: rw (predicate)",
     "dependency: real time",
 )
-CATEGORIES = LOGS + TRANSACTIONS + DISK + CHECKS
+SHOP = (
+    "gathered at a snapshot in several rounds",
+    "rows read that changes concern",
+    "later page of a write",
+    "constraint checked at the commit",
+    "sequence advanced for several statements",
+    "page of an index filled",
+    "page of a table copied",
+    "staged entries dropped",
+    "violation confirmed: UNIQUE",
+    "violation confirmed: foreign key",
+    "violation confirmed: deferred foreign key",
+)
+CATEGORIES = LOGS + TRANSACTIONS + DISK + CHECKS + SHOP

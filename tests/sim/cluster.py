@@ -29,6 +29,7 @@ from nodes.replicas.router import place
 from nodes.runtime.messages import NODE_CODE, Boundaries, encode_record, peers
 from nodes.runtime.node import DISK_TICKS
 from nodes.storage.reserve import LOW_BYTES
+from tests import mirror
 from tests.sim.coverage import count
 from tests.sim.disk import Died, SimDisk
 from tests.sim.draws import draw_constants, draw_timing
@@ -179,7 +180,7 @@ class SimNode:
             _quiet,
             timing=self.cluster.timing,
             constants=self.cluster.constants,
-            own_records=[encode_record((NODE_CODE, Boot(self.boot)))],
+            own_records=lambda: [encode_record((NODE_CODE, Boot(self.boot)))],
             boundaries=known[-1].known if known else [],
         )
         self.cluster.on_start(life)
@@ -209,6 +210,7 @@ class Cluster:
         profile: str = "",
         constants: Constants | None = None,
     ) -> None:
+        mirror.empty()
         self.seed = seed
         self.rng = random.Random(seed)
         self.timeline = Timeline()

@@ -34,6 +34,7 @@ from nodes.core.txn.row_locks import RowLocking
 from nodes.core.txn.shard import Shard
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.snapshots import Snapshots
+from nodes.core.txn.spilling import Spilling
 from nodes.errors import SnapshotTooOld
 from nodes.gateway.follower_reads import ClosedTimestamps, FollowerRead
 from nodes.gateway.gateway import Gateway
@@ -321,7 +322,7 @@ def _says(self: Gateway, result: GatewayTells, txn: bytes) -> Iterator[str]:
 
 
 @_before(OneShot, "_attempt")
-def _again(self: OneShot) -> Iterator[str]:
+def _again(self: OneShot, parts: Any, work: Any) -> Iterator[str]:
     yield from _if(self.id, "attempt made again")
 
 
@@ -342,7 +343,7 @@ def _waits(self: Snapshots, result: Any, need: Any, ts: int) -> Iterator[str]:
 
 @_before(Snapshots, "on_ask_closed")
 def _closes(self: Snapshots, message: Any) -> Iterator[str]:
-    yield from _if(min(self.participant.floors_in_flight(), default=message.ts) < message.ts, CLOSED_BELOW)
+    yield from _if(min(self.floors_in_flight(), default=message.ts) < message.ts, CLOSED_BELOW)
 
 
 @_after(ClosedTimestamps, "find")
@@ -366,6 +367,23 @@ _after(FollowerRead, "on_rows")(lambda self, result, message: _if(not self._miss
 @_before(Reader, "_answer")
 def _answers(self: Reader, message: Any, rows: Any, error: BaseException | None) -> Iterator[str]:
     yield from _if(isinstance(error, SnapshotTooOld), "snapshot too old")
+
+
+_after(Spilling, "__init__")(lambda self, result, participant: _if(self._jobs, "spills undone by a new leader"))
+_before(Reader, "read")(lambda self, message: _if(self.state.spilled, "snapshot read beside spills"))
+_before(ShardState, "_on_end")(lambda self, entry: _if(entry.commit and entry.txn in self.spilled, "spills committed"))
+
+
+@_before(Spilling, "settle")
+def _settles(self: Spilling, active: Any, keep: int, then: Any) -> Iterator[str]:
+    kept = active.kept[keep].spills if keep else 0
+    yield from _if(kept < self._state.spills_of(active.txn), "spills undone for a savepoint")
+
+
+@_before(Spilling, "abandon")
+def _abandons(self: Spilling, txn: bytes) -> Iterator[str]:
+    yield from _if(txn in self._state.spilled, "spills undone after an abort")
+    yield from _if(self.is_busy_with(txn), "transaction ended while it spilled")
 
 
 def table(total: Counter[str]) -> list[str]:

@@ -22,6 +22,7 @@ from tests.sim.timeline import SECOND
 PROFILES: dict[str, dict[str, float]] = {
     "calm": {"none": 1},
     "pairs": {"none": 1},  # see pairs.py
+    "shop": {"none": 6, "victims": 1, "heal": 6},  # see shop/traffic.py
     "network": {"weather": 3, "victims": 3, "cut": 1, "cut_one_way": 1, "heal": 2},
     "crash": {"crash": 3, "crash_leader": 3, "crash_all": 0.5, "crash_at": 3, "slow_disk": 1},
     "pause": {"pause": 3, "pause_leader": 2, "slow_disk": 1, "clock": 1},

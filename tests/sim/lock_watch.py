@@ -1,7 +1,8 @@
 """Inspects the lock tables of all shard leaders from outside.
 
 *Invariants checked* (docs/architecture/14-invariants.md):
-- 11: a transaction holds a lock on each of its images from the evaluation until its end is applied.
+- 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and X on
+  the tables of its spills until they are committed or undone.
 - 13: an older transaction waits for a younger one only while that one is in flight and is being wounded. Every
   waiter has a blocker, and no cycle of waits across shards lasts.
 
@@ -166,6 +167,9 @@ class LockWatch:
     def _look_at(self, group: Group) -> None:
         machine: Any = group.machine
         participant: Participant = machine.leading.participant
+        for txn, spilled in participant.state.spilled.items():
+            wanted = [((table, b""), X) for table in spilled.tables]
+            demand(holds(participant.locks.held_by(txn), wanted), LOCKS, f"{group.group}: spills are not locked")
         for waiter in participant.locks._waiters.values():
             blockers = dict(waits_for(participant.locks, waiter))
             words = f"{group.group}: {waiter.txn.hex()} waits although nothing blocks it"
@@ -232,6 +236,10 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
         held = locks.held_by(who.txn).get(node)
         return mode if held is None else JOIN[held][mode]
 
+    queued: dict[Node, list[tuple[Waiter, int]]] = {}
+    for older in locks._waiters.values():
+        for node, mode in older.need if older.age < waiter.age else ():
+            queued.setdefault(node, []).append((older, mode))
     for node, mode in waiter.need:
         own = wanted(waiter, node, mode)
         if locks.held_by(waiter.txn).get(node) == own:
@@ -239,8 +247,6 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
         for other, held in locks._held.items():
             if other != waiter.txn and node in held and CONFLICT[held[node]][own]:
                 yield other, locks._ages[other]
-        for older in locks._waiters.values():
-            if older.age < waiter.age:
-                theirs = [wanted(older, node, each) for place, each in older.need if place == node]
-                if any(CONFLICT[mode][own] for mode in theirs):
-                    yield older.txn, older.age
+        for older, each in queued.get(node, ()):
+            if CONFLICT[wanted(older, node, each)][own]:
+                yield older.txn, older.age

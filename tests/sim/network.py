@@ -53,6 +53,8 @@ class Weather:
 class SimNetwork:
     """Implements the driver's `Network` for one process."""
 
+    is_upgraded = True
+
     def __init__(self, life: Life, rng: random.Random) -> None:
         self._life = life
         self._cluster: Cluster = life.node.cluster

@@ -8,7 +8,7 @@ from typing import Any
 from nodes.replicas.driver import Driver
 from nodes.requests import Begun
 from nodes.wire.protocol import Within
-from tests.sim.operations import Steps, statement
+from tests.sim.operations import Steps, as_received, statement
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
 
@@ -24,7 +24,7 @@ def begun(simulation: Simulation, driver: Driver) -> tuple[str, Ask]:
         driver.gateway.sessions.within(Within(0, told[0].id, verb, seq, statements, "", 5_000), told.append)
         driver.wake()
         simulation.cluster.run(SECOND)
-        return told[-1]
+        return as_received(told[-1])
 
     driver.gateway.sessions.begin(0, b"", told.append)
     driver.wake()

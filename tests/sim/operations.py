@@ -7,11 +7,14 @@ compares them with the client's answer.
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec import Raw, msgpack
+
 from nodes.errors import StoreError
-from nodes.requests import Reply, Request, Statement
+from nodes.requests import Reply, Request, Result, Statement
 from nodes.sql import keys
 
 ACCOUNTS = 8
@@ -25,6 +28,7 @@ SCHEMA = (
 )
 
 READS = {"sum", "count", "look", "see", "group"}  # the read-only steps; lists.py adds its own
+AT_COMMIT: list[Callable[[Bank], None]] = []  # these assert the constraints that hold between two transactions
 
 Steps = list[tuple[str, list[Any]]]
 Results = list[tuple[list[list[Any]], int]]  # rows and row count of each statement
@@ -92,12 +96,24 @@ class Operation:
         return bool(self.as_of or self.staleness_ms)
 
     def replay(self, bank: Bank) -> Results:
-        return [REPLAYS[word](bank, *arguments) for word, arguments in self.steps]
+        results = [REPLAYS[word](bank, *arguments) for word, arguments in self.steps]
+        for check in AT_COMMIT:
+            check(bank)
+        return results
 
 
 def statement(word: str, arguments: list[Any]) -> Statement:
     sql, params, expect = STATEMENTS[word](*arguments)
     return Statement(sql, params, expect)
+
+
+def as_received(answer: Any) -> Any:
+    """Decodes the results that a gateway passes on as a helper has encoded them."""
+    if isinstance(answer, Reply):
+        answer.results = as_received(answer.results)
+    elif isinstance(answer, list | Raw):
+        return msgpack.decode(msgpack.encode(answer), type=list[Result])
+    return answer
 
 
 def _add(account: int, amount: int) -> tuple[str, list[Any], int]:

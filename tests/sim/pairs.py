@@ -100,9 +100,8 @@ class Pairs:
         shards = self.simulation.shards
         tables = [draw_table(rng, f"case{number}_{place}", shards) for place in range(rng.choice((1, 1, 2)))]
         for table in tables:
-            made = [Statement(table.sql)]
-            self.serial.run(made)
-            self._wait_for([self._submit(made)])
+            self.serial.create(table.sql)
+            self._wait_for([self._submit([Statement(table.sql)])])
         author = Author(rng, tables)
         first = [*(Statement(f"DELETE FROM {table.name}") for table in tables), *author.rows()]
         transactions = author.transactions(rng.choice((2, 2, 3)))

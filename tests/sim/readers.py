@@ -30,6 +30,7 @@ class Reader(Client):
 
     def __init__(self, simulation: Simulation, rng: random.Random, number: int) -> None:
         super().__init__(simulation, rng, number)
+        self.is_large = False
         self.of_lists = rng.random() < 0.5
 
     def _step(self) -> tuple[str, list[Any]]:

@@ -10,6 +10,7 @@ horizon has passed it. The order of rows is not compared.
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -234,4 +235,9 @@ class Replays:
 
 
 def _comparable(fragments: list[ShardRows]) -> list[tuple[int, list[str]]]:
-    return [(each.row_count, sorted(repr(list(row)) for row in each.rows)) for each in fragments]
+    return [(each.row_count, sorted(repr(list(map(_unordered, row))) for row in each.rows)) for each in fragments]
+
+
+def _unordered(value: Any) -> Any:
+    """A gathered read packs all its rows into one value."""
+    return sorted(map(repr, json.loads(value))) if isinstance(value, bytes) and value.startswith(b"[[") else value

@@ -21,12 +21,15 @@ def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:
             prepared = getattr(machine.state, "prepared", None)  # type: ignore[attr-defined]
             if prepared:
                 return f"{len(prepared)} transactions are in doubt at {group.group}"
+            if getattr(machine.state, "spilled", None):  # type: ignore[attr-defined]
+                return f"spills are not undone at {group.group}"
             if leading is not None and group.group[0] == "s":
                 if leading.participant.active or len(leading.participant.locks):
                     return f"locks are held at {group.group}"
             elif leading is not None and (leading.unacknowledged or machine.state.undone):  # type: ignore[attr-defined]
                 return f"decisions are unfinished at {group.group}"
-        if driver.gateway.attempts.running or driver.gateway.reads.running:
+        gateway = driver.gateway
+        if gateway.attempts.running or gateway.attempts.stepping or gateway.reads.running or gateway.statistics.current:
             return f"requests are running at n{driver.node}"
     wrong = [name for name in drivers[0].router.members if led.get(name) != 1]
     return f"leaders: {led}" if wrong else ""

@@ -10,13 +10,13 @@ import re
 from typing import Any
 
 from nodes.errors import ExpectationFailed, StoreError
-from nodes.gateway.catalog import Catalog
 from nodes.requests import Result, Statement
+from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound
-from nodes.sql.plan import SYSTEM_TABLES, PlanCache
-from nodes.sql.schema import CreateTable, Fragment, Image, ShardRows
+from nodes.sql.schema import Fragment, Image, ShardRows
 from nodes.storage.merge import merge
 from nodes.storage.sqlite import SqliteEngine
+from tests.mirror import Schema
 from tests.sim.stores import stopped_clock
 
 Told = tuple[Any, ...]
@@ -28,27 +28,28 @@ _ROW_LOCKS = re.compile(" FOR (UPDATE|SHARE)$")  # a serial execution needs no r
 class SerialStore:
     def __init__(self, shards: int) -> None:
         self.shards = shards
-        self.engines = [SqliteEngine(None, clock=stopped_clock) for _ in range(shards + 1)]
-        self.catalog = Catalog()
-        self.plans = PlanCache()
+        self.engines = {shard: SqliteEngine(None, clock=stopped_clock) for shard in range(1, shards + 1)}
+        self.schema = Schema(shards=shards)
+        self.plans: dict[str, Binder] = {}
         self.ts = 0
-        self.engines[0].begin()
-        for table in SYSTEM_TABLES:
-            self.engines[0].define(CreateTable(table), 0)
-        self.engines[0].commit()
-        self.catalog.read_from(self.engines[0])
 
     def close(self) -> None:
-        for engine in self.engines:
+        for engine in (self.schema.engine, *self.engines.values()):
             engine.close()
+
+    def create(self, sql: str) -> None:
+        self.schema.change(sql)
+        for engine in self.engines.values():
+            engine.begin()
+            engine.define(self.schema.changes[-1], self.ts)
+            engine.commit()
 
     def run(self, statements: list[Statement]) -> frozenset[Told]:
         """Runs the transaction, commits it if it succeeds, and returns its possible answers."""
         bounds: list[Bound] = []
         for number, statement in enumerate(statements):
             try:
-                plan, _ = self.plans.get(_ROW_LOCKS.sub("", statement.sql), self.catalog)
-                bounds.append(plan.bind(number, statement.params, self.shards, statement.expect_rows))
+                bounds.append(self._plan(statement.sql).bind(number, [], self.shards, statement.expect_rows))
             except StoreError as error:
                 return frozenset([told_error(error, number)])
         parts: dict[int, list[Fragment]] = {}
@@ -61,8 +62,14 @@ class SerialStore:
             return frozenset(errors)
         told = self._merged(bounds, {shard: list(each.rows) for shard, each in found.items()})
         if told[0] == "rows":
-            self._install(parts, {shard: each.images for shard, each in found.items()})
+            self._install({shard: each.images for shard, each in found.items()})
         return frozenset([told])
+
+    def _plan(self, sql: str) -> Binder:
+        if sql not in self.plans:
+            self.plans[sql] = Binder(self.schema.plan(_ROW_LOCKS.sub("", sql)))
+            assert self.plans[sql].plan.gathered is None, f"the shards cannot run {sql}"
+        return self.plans[sql]
 
     def _merged(self, bounds: list[Bound], rows: dict[int, list[ShardRows]]) -> Told:
         results = []
@@ -75,17 +82,12 @@ class SerialStore:
                 return told_error(error, number)
         return told_rows(results)
 
-    def _install(self, parts: dict[int, list[Fragment]], images: dict[int, list[Image]]) -> None:
+    def _install(self, images: dict[int, list[Image]]) -> None:
         self.ts += 1
-        for shard, fragments in parts.items():
-            engine = self.engines[shard]
-            engine.begin()
-            for fragment in fragments:
-                if fragment.ddl is not None:
-                    engine.define(fragment.ddl, self.ts)
-            engine.install(images[shard], self.ts)
-            engine.commit()
-        self.catalog.refresh()
+        for shard, own in images.items():
+            self.engines[shard].begin()
+            self.engines[shard].install(own, self.ts)
+            self.engines[shard].commit()
 
 
 def told_error(error: StoreError, number: int = -1) -> Told:

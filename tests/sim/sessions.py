@@ -16,10 +16,10 @@ from nodes import ids
 from nodes.errors import UNKNOWN, StoreError, Unavailable
 from nodes.requests import ABORTED, ACTIVE, Begun, Fate, Reply, Result
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
-from tests.sim import phrases
+from tests.sim import phrases, spills
 from tests.sim.coverage import count
-from tests.sim.faults import OWN_MARKERS
-from tests.sim.operations import ACCOUNTS, START, Operation, Steps, statement
+from tests.sim.faults import FAULTS_FOR, OWN_MARKERS
+from tests.sim.operations import ACCOUNTS, MARKERS, START, Operation, Steps, as_received, statement
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import demand
 
@@ -58,6 +58,8 @@ class SessionTraffic:
         for _ in range(self._meddler.randint(0, most // 2)):
             when = self._meddler.choice(bursts) + self._meddler.randint(0, 2 * SECOND)
             self.simulation.schedule.at(when, "fate of an interactive transaction", self._meddle)
+        for _ in range(most if self.simulation.seed in spills.SEEDS else 0):  # these meet fewer others, and get further
+            self.simulation.schedule.at(rng.randint(0, FAULTS_FOR), "interactive transaction", self._begin)
 
     def _begin(self) -> None:
         self.clients.append(self._client())
@@ -114,7 +116,8 @@ class Client:
         self.begun_at = 0
         self.node = rng.choice(simulation.cluster.here())
         self.seq = self.answered = 0
-        self.left = rng.randint(1, 5)  # requests to send before the end
+        self.is_large = simulation.seed in spills.SEEDS  # it writes more, and uses more savepoints
+        self.left = rng.randint(1, 12 if self.is_large else 5)  # requests to send before the end
         # A slow client finishes just as its transaction reaches the maximum age.
         self.is_slow = rng.random() < 0.05 and simulation.cluster.constants.interactive_lives_ms <= OLD_MS
         self.steps: Steps = []
@@ -174,12 +177,26 @@ class Client:
                 self._ask(ROLLBACK)
             else:
                 self._commit()
-        elif rng.random() < 0.15:
+        elif rng.random() < (0.7 if self.is_large and not self.saved else 0.15):
             self._ask(SAVE, name=rng.choice(NAMES))
-        elif self.saved and rng.random() < 0.2:
+        elif self.saved and rng.random() < (0.3 if self.is_large else 0.2):
             self._ask(BACK_TO, name=rng.choice(list(self.saved)))
+        elif self.is_large and rng.random() < 0.5:
+            self._ask(RUN, [self._large_step(number) for number in range(rng.randint(1, 3))])
         else:
             self._ask(RUN, [self._step() for _ in range(rng.choice((1, 1, 2)))])
+
+    def _large_step(self, number: int) -> tuple[str, list[Any]]:
+        """Returns a write of many rows, or one that deletes or inserts a row that the client may have written."""
+        rng, own = self.rng, [arguments[0] for word, arguments in self.steps if word == "mark"]
+        marker = OWN_MARKERS * 3 + 1_000 * self.number + 100 * (number + 1) + self.seq
+        steps: Steps = [
+            ("lift", [START + rng.randint(-3, 10)]),
+            ("mark", [rng.choice((marker, marker, rng.randrange(MARKERS))), 0, 0, 1]),
+            ("unmark", [rng.choice([*own, rng.randrange(MARKERS)])]),
+            (rng.choice(("sum", "count")), []),
+        ]
+        return rng.choice(steps)
 
     def _step(self) -> tuple[str, list[Any]]:
         rng, account = self.rng, self.rng.choice(self.hot)
@@ -234,7 +251,7 @@ class Client:
             driver = life.driver
 
             def ask() -> None:
-                driver.gateway.sessions.within(message, lambda end: self._told(node, message, steps, end))
+                driver.gateway.sessions.within(message, lambda end: self._told(node, message, steps, as_received(end)))
                 driver.wake()
 
             life.do(ask)
@@ -294,7 +311,7 @@ class Client:
         """Rolls back to a savepoint after a failed statement if possible. Otherwise the transaction ends."""
         if error.info.sqlstate == NOT_AVAILABLE:
             count("row that NOWAIT did not wait for")
-        if error.info.sqlstate in ("23514", "02000", "23505", NOT_AVAILABLE) and self.saved and self.left > 0:
+        if error.info.sqlstate in ("23514", "02000", "23505", "23503", NOT_AVAILABLE) and self.saved and self.left > 0:
             count("statement failed in an interactive transaction")
             self._ask(BACK_TO, name=self.rng.choice(list(self.saved)))
         elif error.info.detail.get("age"):

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
-from uuid import UUID
 
 from nodes import ids
 from nodes.constants import Constants
@@ -17,12 +16,12 @@ from nodes.errors import StoreError
 from nodes.replicas.driver import Driver
 from nodes.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
 from nodes.storage.sqlite import SqliteEngine
-from tests.sim import coverage, dependencies, history, key_checks, phrases, rest
+from tests.sim import coverage, dependencies, history, key_checks, late, phrases, rest, spills
 from tests.sim.cluster import Cluster, Life
 from tests.sim.faults import DRAWN, FAULTS_FOR, OWN_MARKERS, PROFILES, REGULAR, Faults
 from tests.sim.keyed import KeyedTraffic
 from tests.sim.lists import ListTraffic
-from tests.sim.operations import ACCOUNTS, EXTRA_KEYS, EXTRAS, SCHEMA, Mix, Operation, Steps, shard_of
+from tests.sim.operations import ACCOUNTS, EXTRA_KEYS, EXTRAS, SCHEMA, Mix, Operation, Steps, as_received
 from tests.sim.pairs import Pairs
 from tests.sim.past import PastReads
 from tests.sim.readers import ReaderTraffic
@@ -32,6 +31,7 @@ from tests.sim.replay import Replays
 from tests.sim.report import Report
 from tests.sim.schedule import Number, Schedule
 from tests.sim.sessions import SessionTraffic
+from tests.sim.shop.traffic import BUSY, Shop
 from tests.sim.stale import StaleReads
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import Truth, Violation, demand
@@ -50,9 +50,9 @@ class Simulation:
         self, seed: int, profile: str = "", without: Iterable[Number] = (), constants: Constants | None = None
     ) -> None:
         self.rng = random.Random(f"{seed} {profile}")
-        self.profile = profile or REGULAR.get(seed % 10) or self.rng.choice(DRAWN)
+        self.profile = profile or ("shop" if seed in BUSY else REGULAR.get(seed % 10)) or self.rng.choice(DRAWN)
         assert self.profile in PROFILES, f"profiles: {', '.join(PROFILES)}"
-        self.shards = self.rng.choice((2, 3))
+        self.seed, self.shards = seed, self.rng.choice((2, 3))
         self.truth = Truth()
         self.watch = Watch(self.truth)
         self.operations: list[Operation] = []
@@ -64,13 +64,14 @@ class Simulation:
         self.truth.constants, self.truth.timeline = self.cluster.constants, self.cluster.timeline
         self.mix = Mix(self.rng, self.shards)
         self.lists = ListTraffic(self)
+        self.shop = Shop(self, seed)
         self.keyed = KeyedTraffic(self)
         self.replacing = Replacing(self)
         self.sessions = SessionTraffic(self, f"{seed} {profile}")
         self.readers = ReaderTraffic(self, f"{seed} {profile}")
         self.past = PastReads(self, f"{seed} {profile}")
         self.stale = StaleReads(self, f"{seed} {profile}")
-        self.most_active = self.rng.choice((4_096, 4_096, 2))  # shards are rarely busy with the normal limit
+        self.most_active = self.rng.choice((4_096, 4_096, 2 if self.profile != "shop" else 8))  # 4,096 is rarely met
         # With a limit of 3, most transactions escalate their locks.
         self.most_locks = random.Random(f"{seed} {profile} locks").choice((MAX_LOCKS, MAX_LOCKS, MAX_LOCKS, 3))
         self.watch.look_often(self.cluster)
@@ -82,7 +83,8 @@ class Simulation:
     def run(self) -> None:
         participant.MAX_ACTIVE, evaluated.MAX_LOCKS = self.most_active, self.most_locks
         try:
-            self._play()
+            with self.shop.small_pages(), spills.limits(self.seed):
+                self._play()
         finally:  # other tests in this process need the real limits
             participant.MAX_ACTIVE, evaluated.MAX_LOCKS = MAX_ACTIVE, MAX_LOCKS
 
@@ -90,6 +92,7 @@ class Simulation:
         if self.profile == "pairs":
             Pairs(self).run()
             return
+        self.shop.set_up()
         self.set_up()
         plan_stale, read_on = self.keyed.plan_stale, self.readers.read_on
         faults = Faults(self.cluster, self.schedule, self.profile, self._one_of_a_fault, plan_stale, read_on)
@@ -100,6 +103,7 @@ class Simulation:
         self.sessions.plan(12, within)
         self.stale.plan(12, within)
         self.readers.plan(10, within)
+        self.shop.plan(within)
         if self.profile == "members":
             self.replacing.plan()
         self._run(FAULTS_FOR)
@@ -114,9 +118,10 @@ class Simulation:
             self._wait_out(lambda: rest.led_elsewhere(self.cluster.drivers()))
         if self.profile == "late":
             self.schedule.begin("rest")
-            self.rng.choice((self._linger, self._rest))()
+            self.rng.choice((late.linger, late.idle))(self)
         self.schedule.begin("end")
         self.lists.look_at_all()
+        self.shop.look_at_all()
         self.replays.check_at_end(self._run)
         self.wait_for_rest()
         self.check_history()
@@ -124,39 +129,6 @@ class Simulation:
     def _run(self, duration: int) -> None:
         self.cluster.run(duration)
         self.watch.look(self.cluster.drivers(), self.cluster.lost())
-
-    def _linger(self) -> None:
-        """Sends light traffic so that all groups forget, while late duplicates and repeats of expiring keys arrive."""
-        self.keyed.plan_ends()
-        for _ in range(15):
-            for account in range(ACCOUNTS):
-                self._until_committed([("add", [account, 1])])
-            self._run(2 * SECOND)
-
-    def _rest(self) -> None:
-        """Leaves one gateway and all but one shard idle until the homes have forgotten ids of that time.
-
-        That gateway then writes to the idle shards, and every request must commit.
-        """
-        rested, busy = self.rng.choice(self.cluster.here()), self.rng.randint(1, self.shards)
-        others = [node for node in self.cluster.here() if node != rested]
-        accounts: dict[bool, list[int]] = {True: [], False: []}
-        for account in range(ACCOUNTS):
-            accounts[shard_of(account, self.shards) == busy].append(account)
-        for _ in range(self.cluster.constants.outcomes_kept_ms // 2_000 + 5):
-            steps: Steps = [("add", [self.rng.choice(accounts[True]), 1])]
-            self._until_committed(steps, self.rng.choice(others), self._new_key())
-            self._run(2 * SECOND)
-        quiet = accounts[False]
-        self._until_committed(
-            [("add", [account, 1]) for account in quiet], rested, self.rng.choice(("", self._new_key()))
-        )
-        for account in quiet:
-            self._until_committed([("add", [account, 1])], rested, self._new_key())
-        self._run(2 * SECOND)
-
-    def _new_key(self) -> str:
-        return str(UUID(int=self.rng.getrandbits(128)))
 
     # -- traffic
 
@@ -227,12 +199,13 @@ class Simulation:
         operation.begun_at = self.cluster.timeline.now
         self.operations.append(operation)
         node, request = operation.node, operation.request
-        self.watch.of_request[id(request)] = operation
+        self.watch.of_statements[id(request.statements)] = operation
         life = self.cluster.nodes[node].life
         if life is None:
             return operation
 
         def told(answer: Reply | StoreError) -> None:
+            answer = as_received(answer)
             operation.told, operation.told_at = answer, self.cluster.timeline.now
             operation.newest = max(self.largest_told, self.truth.newest)
             self.cluster.say(f"request {operation.number} is told {phrases.answer(answer)}", node, "<")
@@ -308,13 +281,13 @@ class Simulation:
         targets = self._chosen()
         self._wait_out(lambda: rest.unsettled(self.cluster.drivers(), targets))
 
-    def _wait_out(self, why_not: Callable[[], str]) -> None:
+    def _wait_out(self, why_not: Callable[[], str], step: int = SECOND // 4) -> None:
         """Runs until `why_not` returns "", for at most PROGRESS_WITHIN seconds."""
         waited = 0.0
         while why := why_not():
             demand(waited < PROGRESS_WITHIN, "8 progress", f"after {waited} s: {why}")
-            self._run(SECOND // 4)
-            waited += 0.25
+            self._run(step)
+            waited += step / SECOND
 
     def _settle_fate(self, operation: Operation, node: int) -> None:
         """Asks for the operation's fate, and asks again if an earlier fault still makes the node restart."""
@@ -327,7 +300,7 @@ class Simulation:
                 answers = self.ask_fate(operation.txns[-1], False, node)
             return "" if answers else "a fate request has no answer"
 
-        self._wait_out(why_not)
+        self._wait_out(why_not, 20 * MS)
         demand(isinstance(answers[0], Fate), "8 progress", f"no fate after the faults: {answers}")
 
     def _chosen(self) -> dict[str, int]:
@@ -339,6 +312,7 @@ class Simulation:
         self.check_logs()
         history.check_existence(self.truth, self.operations)
         history.SerialRun(self.truth, self.operations, self.set_up_at).run()
+        self.shop.check()
         self.check_engines()
 
     def check_logs(self) -> None:

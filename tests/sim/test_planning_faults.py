@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from nodes.errors import DID_NOT_HAPPEN, StoreError
+from nodes.mirror import work
 from nodes.requests import Reply
-from nodes.sql import plan
+from nodes.sql.prepare import PlanCache
 from nodes.storage import merge
 from tests.sim.cluster import NODES
 from tests.sim.operations import Steps
@@ -23,7 +24,7 @@ def broken(*arguments: Any) -> Any:
     raise IndexError("a fault of ours")
 
 
-@pytest.mark.parametrize(("module", "name"), [(plan, "parse"), (merge, "merge")])
+@pytest.mark.parametrize(("module", "name"), [(work, "analyse"), (merge, "merge")])
 @pytest.mark.parametrize("steps", [[("sum", [])], [("add", [1, 1])]], ids=["read", "write"])
 def test_an_internal_error_is_reported_and_the_node_keeps_running(
     monkeypatch: pytest.MonkeyPatch, module: Any, name: str, steps: Steps
@@ -33,7 +34,7 @@ def test_an_internal_error_is_reported_and_the_node_keeps_running(
     def ask() -> Reply | StoreError | None:
         driver = simulation.cluster.driver(NODES[0])
         assert driver is not None
-        driver.gateway.statements.plans = plan.PlanCache()
+        driver.gateway.statements.plans, work.process.plans = PlanCache(), PlanCache()
         operation = simulation.submit(steps, NODES[0], timeout_ms=4_000)
         simulation.cluster.run(SECOND)
         return operation.told

@@ -71,7 +71,7 @@ def test_a_planted_bug_is_shrunk_and_the_printed_command_shows_it_again(tmp_path
         command = (sys.executable, "-B", *command)
         return subprocess.run(command, cwd=code, capture_output=True, text=True, check=False).stdout
 
-    seed, invariant, _ = json.loads(run("-c", SEARCH, "40"))
+    seed, invariant, _ = json.loads(run("-c", SEARCH, str(list(range(40)))))
     told = run("-m", "tests.sim", "--seed", str(seed), "--shrink", str(CPU_SECONDS))
     assert f"FAILED {invariant}" in told
     before, after = map(int, re.findall(r"shrunk: (\d+) events to (\d+) ", told)[0])

@@ -31,12 +31,13 @@ def test_transactions_commit_under_every_profile(profile: str) -> None:
     assert report.committed >= 8
 
 
-def test_a_seed_gives_an_identical_history_whatever_the_hash_seed() -> None:
-    """Checks invariant 9 (docs/architecture/14-invariants.md) in processes that hash strings differently."""
-    runs = ((3, "mixed"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
-    program = f"from tests.sim.simulation import simulate; print(*[simulate(*run).trace for run in {runs}])"
+def test_a_seed_gives_an_identical_history_whatever_the_hash_seed_and_the_earlier_runs() -> None:
+    """Checks invariant 9 (docs/architecture/14-invariants.md) in processes that hash strings differently, and that
+    leave other things in the mirror."""
+    runs = ((3, "mixed"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"), (1, "shop"))
     traces = set()
-    for hash_seed in ("1", "2"):
+    for hash_seed, order in (("1", runs), ("2", runs[::-1])):
+        program = f"from tests.sim.simulation import simulate; print(sorted(simulate(*run).trace for run in {order}))"
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         command = [sys.executable, "-c", program]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)

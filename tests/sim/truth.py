@@ -13,7 +13,7 @@ from nodes import ids
 from nodes.constants import Constants
 from nodes.core.engine import Marks
 from nodes.core.entry import Entry
-from nodes.core.locks import CONFLICT
+from nodes.core.locks import CONFLICT, X
 from nodes.core.membership import MARK
 from nodes.core.txn.entries import (
     AbortTxn,
@@ -26,11 +26,13 @@ from nodes.core.txn.entries import (
     MoveMarks,
     PrepareTxn,
     Reserve,
+    Spill,
+    Unspill,
     decode_coordinator_entry,
     decode_shard_entry,
 )
 from nodes.core.txn.messages import KeyBinding, KeyRecord
-from nodes.sql.schema import CATALOG_TABLE, AddColumns, CreateTable, Ddl, Image, TableDef
+from nodes.sql.schema import CATALOG_TABLE, Ddl, Image, TableDef, as_change
 from tests.sim.lock_tree import may_write, nodes_of
 from tests.sim.timeline import MS, Timeline
 
@@ -61,8 +63,10 @@ class ShardTruth:
         self.prepared: dict[bytes, PrepareTxn] = {}
         self.outcomes: dict[bytes, tuple[bool, int]] = {}
         self.tables: dict[int, TableDef] = {}
+        self.created: dict[int, int] = {}  # table -> timestamp from which it is no longer staged
         self.dropped: dict[int, int] = {}  # table -> timestamp of its drop
         self.rows: dict[tuple[int, tuple[Any, ...]], list[Version]] = {}
+        self.spills: dict[bytes, list[Spill]] = {}  # those that are neither committed nor undone
         self.marks = Marks()
 
     def read(self, data: bytes) -> None:
@@ -75,6 +79,10 @@ class ShardTruth:
             self._end(entry)
         elif isinstance(entry, MoveMarks):
             self._move(entry)
+        elif isinstance(entry, Spill):
+            self._spill(entry)
+        elif isinstance(entry, Unspill):
+            self._unspill(entry)
         elif isinstance(entry, AbortTxn) and entry.txn not in self.outcomes and entry.txn not in self.prepared:
             self.outcomes[entry.txn] = (False, 0)
 
@@ -91,6 +99,20 @@ class ShardTruth:
         for txn in self.prepared:
             demand(ids.time_of(txn) > new.late, "forgetting", f"{self.group} passes {txn.hex()}, which is prepared")
         self.marks = new
+
+    def _spill(self, entry: Spill) -> None:
+        """Installs the rows at the spill's timestamp. The clients' answers show whether they stay hidden."""
+        table, who = entry.images[0].table, f"{self.group}: {entry.txn.hex()}"
+        demand(entry.txn not in self.prepared, "4 atomicity", f"{who} spills after its prepare")
+        self._check_locks(CommitTxn(entry.txn, entry.images, [(table, b"", X)], [], entry.ts))
+        self.spills.setdefault(entry.txn, []).append(entry)
+        self._install(entry.txn, entry.images, entry.ts)
+
+    def _unspill(self, entry: Unspill) -> None:
+        demand(entry.txn not in self.prepared, "4 atomicity", f"{self.group} undoes the prepared {entry.txn.hex()}")
+        ts = self.spills[entry.txn].pop().ts
+        kept = {key: [version for version in versions if version[0] != ts] for key, versions in self.rows.items()}
+        self.rows = {key: versions for key, versions in kept.items() if versions}
 
     def _is_late(self, txn: bytes) -> bool:
         """Returns whether shards must ignore the id, because they may have forgotten its record."""
@@ -131,24 +153,26 @@ class ShardTruth:
             self.truth.aborted_at_shard.add(entry.txn)
         self.outcomes[entry.txn] = (entry.commit, entry.commit_ts)
         if entry.commit:
+            self.spills.pop(entry.txn, None)
             if prepared.ddl is not None:
                 self._define(prepared.ddl, entry.commit_ts)
             self._install(entry.txn, prepared.images, entry.commit_ts)
 
     def _define(self, ddl: Ddl, ts: int) -> None:
-        if isinstance(ddl, CreateTable):
-            demand(ddl.table.id not in self.tables, "15 tables", f"{self.group}: table {ddl.table.id} is created twice")
-            self.tables[ddl.table.id] = ddl.table
-        elif isinstance(ddl, AddColumns):
-            self.tables[ddl.table.id] = ddl.table
-            more = [column.default for column in ddl.table.columns[-ddl.added :]]
-            for (table, _), versions in self.rows.items():
-                if table == ddl.table.id and versions[-1][2] is not None:
-                    ts, txn, row = versions[-1]
-                    versions[-1] = (ts, txn, [*row, *more])
-        else:
-            demand(ddl.table_id not in self.dropped, "15 tables", f"{self.group} drops table {ddl.table_id} twice")
-            self.dropped[ddl.table_id] = ts
+        change = as_change(ddl)
+        for id in change.dropped:
+            demand(id in self.tables and id not in self.dropped, "15 tables", f"{self.group} drops {id} twice")
+            self.dropped[id] = ts
+        for table in change.put:
+            old = self.tables.get(table.id)
+            is_newer = old is None or (old.version < table.version and table.id not in self.dropped)
+            demand(is_newer, "15 tables", f"{self.group}: table {table.id} is created twice")
+            self.tables[table.id] = table
+            if not table.builder:
+                self.created.setdefault(table.id, ts)
+            more = [column.older_value for column in table.columns[len(old.columns) :]] if old else []
+            for key, (since, txn, row) in self.current(table.id).items() if more else ():
+                self.rows[table.id, key][-1] = (since, txn, [*(row or ()), *more])
 
     def _check_locks(self, entry: PrepareTxn | CommitTxn) -> None:
         mine = {(table, key): mode for table, key, mode in entry.locks}
@@ -157,6 +181,10 @@ class ShardTruth:
                 held = mine.get((table, key))
                 free = held is None or not CONFLICT[held][mode]
                 demand(free, "11 locks", f"{self.group}: {entry.txn.hex()} and {other.txn.hex()} hold {table} {key!r}")
+        for spill in [spill for spills in self.spills.values() for spill in spills]:
+            held = mine.get((spill.images[0].table, b""))
+            words = f"{self.group}: {entry.txn.hex()} locks a table with spills of {spill.txn.hex()}"
+            demand(held is None or spill.txn == entry.txn, "11 locks", words)
         for image in entry.images:
             if image.table == CATALOG_TABLE:
                 continue
@@ -189,7 +217,7 @@ class ShardTruth:
         assert image.row is not None, "a delete inserts nothing"
         key = tuple(image.row[i] for i in self._key_at(image))
         versions = self.rows.setdefault((image.table, key), [])
-        if versions and versions[-1][1] == txn:
+        if versions and versions[-1][:2] == (ts, txn):
             versions[-1] = (ts, txn, image.row)
             return
         free = not versions or versions[-1][2] is None

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.core.entry import Entry
 from nodes.core.membership import MARK
-from nodes.core.txn.attempt import Attempt
 from nodes.core.txn.coordinator import Coordinator
-from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry
+from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry, is_spill
 from nodes.errors import StoreError
 from nodes.gateway.gateway import Gateway
 from nodes.replicas.driver import ORACLE_GROUP, Driver
 from nodes.replicas.group import Group
+from nodes.reports.trace import Record
 from nodes.requests import COMMITTED, Reply
 from tests.sim.age_watch import AgeWatch
 from tests.sim.clock_watch import ClockWatch
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """Installs the wrappers. `of_request` maps the `id()` of a request to its operation."""
+    """Installs the wrappers. `of_statements` maps the `id()` of a request's statements to its operation."""
 
     def __init__(self, truth: Truth) -> None:
         self.truth = truth
-        self.of_request: dict[int, Operation] = {}
+        self.of_statements: dict[int, Operation] = {}
         self.of_txn: dict[bytes, Operation] = {}
         self.violation: BaseException | None = None
         self.largest_given = 0
@@ -61,6 +61,8 @@ class Watch:
         def watched_apply(entries: list[Entry]) -> None:
             nonlocal position
             position = self.truth.on_entries(group.group, position, entries)
+            is_short = group.served_epoch > 0 or sum(is_spill(entry.data) for entry in entries) <= 1
+            demand(is_short, "8 progress", f"n{group.node} applies several spills of {group.group} in one turn")
             epochs.update(entry.epoch for entry in entries)
             forgotten = _forgotten(machine, entries)
             self.locks.before_apply(group, entries)
@@ -105,23 +107,24 @@ class Watch:
         driver.desk.ask = watched  # type: ignore[method-assign]
 
     def _watch_attempts(self, driver: Driver) -> None:
-        begin = driver.gateway.attempts.begin
+        """sessions.py registers the ids of interactive transactions itself."""
+        begin = driver.trace.begin
 
-        def watched(attempt: Attempt) -> None:
-            if attempt.txn in driver.gateway.sessions.open:  # sessions.py has already registered its operation
-                begin(attempt)
-                return
-            operation = self.of_request[id(attempt._accept.__self__.request)]  # type: ignore[attr-defined]
-            for before in operation.txns:
-                words = f"{before.hex()} was retried although it is committed"
-                demand(before not in self.truth.committed, "6 exactly once", words)
-            operation.txns.append(attempt.txn)
-            self.of_txn[attempt.txn] = operation
-            self.ages.begun[attempt.txn] = operation.begun_at
-            begin(attempt)
+        def watched(txn: bytes, attempt: int, shards: list[str], statements: Any, *rest: Any, **named: Any) -> Record:
+            if statements:
+                self._on_attempt(self.of_statements[id(statements)], txn)
+            return begin(txn, attempt, shards, statements, *rest, **named)
 
-        driver.gateway.attempts.begin = watched  # type: ignore[method-assign]
+        driver.trace.begin = watched  # type: ignore[method-assign]
         self._watch_ends(driver.gateway)
+
+    def _on_attempt(self, operation: Operation, txn: bytes) -> None:
+        for before in operation.txns:
+            words = f"{before.hex()} was retried although it is committed"
+            demand(before not in self.truth.committed, "6 exactly once", words)
+        operation.txns.append(txn)
+        self.of_txn[txn] = operation
+        self.ages.begun[txn] = operation.begun_at
 
     def _watch_ends(self, gateway: Gateway) -> None:
         """Records the gateway's read-only commits, which need not appear in any log."""

@@ -1,122 +1,222 @@
-"""Runs a statement on PostgreSQL and on the store, and makes the answers comparable."""
+"""Runs statements on PostgreSQL and on a real node with six shards, and compares the answers.
+
+The expected values are made from PostgreSQL's text without the store's own conversions, as docs/client.md lists them.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+import json
+import re
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
-from decimal import Decimal
+from pathlib import Path
 from typing import Any, NamedTuple
-from uuid import UUID
 
 import psycopg
-from psycopg import RawCursor
+from psycopg.adapt import Loader
 
+from nodes.client import Cluster, Transaction
 from nodes.errors import StoreError
-from tests.sql.store import Store
+from nodes.requests import Result
+from tests.e2e.cluster import served
+from tests.sql.reference import reference
 
-_TYPES = {
-    23: "INT", 20: "BIGINT", 25: "TEXT", 16: "BOOLEAN", 1700: "NUMERIC", 701: "DOUBLE PRECISION", 17: "BYTEA",
-    2950: "UUID", 1184: "TIMESTAMPTZ",
+TIMEOUT_S = 60.0
+REFUSED = "0A000"
+# A node gives long tasks the lowest priority. Here the test waits for each, so they must not starve on a busy machine.
+NO_LONG_TASKS = (
+    "nodes.helpers.debts:HEAVY_S=60",
+    "nodes.helpers.pool:LONG_S=60",
+    "nodes.helpers.pool:CROWDED_LONG_S=60",
+)
+
+_CONTROL = re.compile(r"(BEGIN|COMMIT|ROLLBACK)|(SAVEPOINT|ROLLBACK TO|RELEASE)(?: SAVEPOINT)? (\S+)")
+_TYPE_NAMES = {
+    "integer": "INT", "character varying": "VARCHAR", "time without time zone": "TIME",
+    "timestamp without time zone": "TIMESTAMP", "timestamp with time zone": "TIMESTAMPTZ",
 }  # fmt: skip
-LAST_DIGITS = 1e-12  # the relative difference allowed between sums in different orders
+_TYPE = """SELECT format_type(e.oid, NULL), e.oid, e.oid <> t.oid FROM pg_type AS t, pg_type AS e WHERE t.oid = $1
+    AND e.oid = pg_basetype(CASE WHEN t.typname ~ '^_' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END)"""
+_OWN_OBJECTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
+    CASE kind WHEN 'schema' THEN quote_ident(word) ELSE format('%I.%I', schema, word) END)
+    FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key') AND word <> 'txstore_tables'
+    ORDER BY kind = 'sequence'"""
 
 
 class Answer(NamedTuple):
-    """`error` is the sqlstate or ""; `columns` are (name, type)."""
+    """`error` is the sqlstate or "", and `columns` are (name, type)."""
 
-    error: str
-    columns: list[tuple[str, str]]
-    rows: list[list[Any]]
-    row_count: int
+    error: str = ""
+    columns: Sequence[tuple[str, str]] = ()
+    rows: Sequence[list[Any]] = ()
+    row_count: int = 0
     message: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.error} {self.message}" if self.error else f"{self.row_count} {self.columns} {self.rows}"[:1500]
 
 
 class Postgres:
-    """A connection that rolls each statement back unless `keep` is set."""
-
     def __init__(self, address: str) -> None:
-        self.connection = psycopg.connect(address, autocommit=True, cursor_factory=RawCursor, prepare_threshold=None)
-        self.connection.execute("SET TimeZone = 'UTC'")
+        self.connection = psycopg.connect(
+            address, autocommit=True, cursor_factory=psycopg.RawCursor, prepare_threshold=None
+        )
+        self._types: dict[int, str] = {}
+        for known in psycopg.postgres.types:
+            if known.name not in ("bool", "bytea", "int2", "int4", "int8", "oid", "float4", "float8"):
+                self.connection.adapters.register_loader(known.oid, _loader(_PARSERS.get(known.name, str)))
 
-    def ask(self, sql: str, params: Sequence[Any] = (), keep: bool = False) -> Answer:
+    def ask(self, sql: str, params: Sequence[Any] = ()) -> Answer:
         """Sends parameters as untyped text, so that PostgreSQL infers their types as the store does."""
-        given = [_as_text(value) for value in params]
-        with self.connection.cursor() as cursor:
-            cursor.execute("BEGIN")
-            try:
-                cursor.execute(sql.encode(), given)
-                columns = [(column.name, _TYPES.get(column.type_code, "?")) for column in cursor.description or []]
-                rows = [list(map(_plain, row)) for row in cursor.fetchall()] if cursor.description else []
-                return Answer("", columns, rows, max(cursor.rowcount, 0))
-            except psycopg.Error as error:
-                return Answer(error.sqlstate or "?", [], [], 0, str(error))
-            finally:
-                self.connection.execute("COMMIT" if keep else "ROLLBACK")
+        try:
+            cursor = self.connection.execute(sql.encode(), [as_text(value) for value in params] or None)
+        except psycopg.Error as error:
+            return Answer(error.sqlstate or "?", message=error.diag.message_primary or str(error))
+        columns = [(column.name, self._type(column.type_code)) for column in cursor.description or ()]
+        rows = list(map(list, cursor.fetchall())) if cursor.description is not None else []
+        return Answer("", columns, rows, max(cursor.rowcount, 0))
+
+    def _type(self, id: int) -> str:
+        if id not in self._types:
+            ((name, element, is_array),) = self.connection.execute(_TYPE, [id])
+            self._types[id] = _TYPE_NAMES.get(name, name.upper() if element < 16384 else name) + "[]" * is_array
+        return self._types[id]
+
+    def clear(self) -> None:
+        self.connection.execute("ROLLBACK")
+        schemas = "SELECT oid::regnamespace FROM pg_namespace WHERE nspname !~ '^pg_|^information_schema$'"
+        for (name,) in self.connection.execute(schemas).fetchall():
+            self.connection.execute(f"DROP SCHEMA {name} CASCADE")
+        self.connection.execute("CREATE SCHEMA public")
 
 
-def _as_text(value: Any) -> str | None:
-    if value is None:
-        return None
-    return "\\x" + value.hex() if isinstance(value, bytes) else str(value)
+def _loader(parse: Callable[[str], Any]) -> type[Loader]:
+    return type("Parsing", (Loader,), {"load": lambda _, data: parse(bytes(data).decode())})
 
 
-def _plain(value: Any) -> Any:
-    """Returns a comparable form in which NaN equals itself, -0 differs from 0, and the scale of a NUMERIC matters."""
-    if isinstance(value, Decimal):
-        return f"{value:f}"
-    if isinstance(value, datetime):
-        return value.astimezone(UTC).isoformat()
-    return repr(value) if isinstance(value, float) else str(value) if isinstance(value, UUID) else value
-
-
-def ask_store(
-    store: Store, sql: str, params: Sequence[Any] = (), *, pushdown: bool = True, keep: bool = False
-) -> Answer:
+def _moment(text: str) -> datetime | str:
+    """Python has no value for an infinite time, or for one outside the years 1 to 9999."""
     try:
-        result = store.execute(sql, params, pushdown=pushdown, keep=keep)
-    except StoreError as error:
-        return Answer(error.info.sqlstate, [], [], 0, str(error))
-    rows = [list(map(_plain, row)) for row in result.rows]
-    return Answer("", [(column.name, column.type) for column in result.columns], rows, result.row_count)
+        found = datetime.fromisoformat(text)
+    except ValueError:
+        return text
+    return found.astimezone(UTC) if found.tzinfo else found.isoformat()
 
 
-def difference(sql: str, theirs: Answer, ours: Answer) -> str:
-    """Describes how the answers differ. Returns "" if they agree or the store does not support the statement."""
-    if ours.error == "0A000" or (theirs.error and theirs.error == ours.error):
-        return ""
-    if theirs.error or ours.error:
-        return "" if _excused(sql, theirs.error, ours.error) else f"PostgreSQL: {theirs}; store: {ours}"
-    ordered = ("ORDER BY" in sql and "DISTINCT" not in sql) or "VALUES" in sql
-    mine, yours = (ours.rows, theirs.rows) if ordered else (sorted(ours.rows, key=repr), sorted(theirs.rows, key=repr))
-    adds = "sum(" in sql or "avg(" in sql
-    same_form = (ours.columns, ours.row_count) == (theirs.columns, theirs.row_count)
-    if same_form and (mine == yours or (adds and _same_rows(ours.columns, mine, yours))):
-        return ""
-    return f"PostgreSQL: {theirs}; store: {ours}"
+_PARSERS: dict[str, Callable[[str], Any]] = {
+    "json": json.loads,
+    "jsonb": json.loads,
+    "timestamp": _moment,
+    "timestamptz": _moment,
+    "time": lambda text: text.ljust(15, "0") if "." in text else text,
+}
 
 
-def _same_rows(columns: list[tuple[str, str]], mine: list[list[Any]], yours: list[list[Any]]) -> bool:
-    """Compares doubles approximately, because the last digits of a sum in PostgreSQL depend on the row order."""
-    inexact = [type == "DOUBLE PRECISION" for _, type in columns]
-    return all(
-        one == other or (near and _nearly(one, other))
-        for row, another in zip(mine, yours, strict=True)
-        for one, other, near in zip(row, another, inexact, strict=True)
+def as_text(value: Any) -> str | None:
+    """Returns the text from which PostgreSQL reads a client's value. A dict is JSON, and a list is an array."""
+    if isinstance(value, list):
+        items = [None if each is None else as_text(each).replace("\\", "\\\\").replace('"', '\\"') for each in value]
+        return "{" + ",".join("NULL" if each is None else f'"{each}"' for each in items) + "}"
+    if isinstance(value, bytes):
+        return f"\\x{value.hex()}"
+    return None if value is None else json.dumps(value) if isinstance(value, dict) else str(value)
+
+
+class Store:
+    """Also takes the statements that control a transaction, and turns them into calls of the client."""
+
+    def __init__(self, client: Cluster) -> None:
+        self.client = client
+        self.transaction: Transaction | None = None
+
+    def execute(self, sql: str, params: Any = ()) -> Result:
+        if control := _CONTROL.fullmatch(sql):
+            self._control(control[1] or control[2], control[3])
+            return Result()
+        return (self.transaction or self.client).execute(sql, params)
+
+    def ask(self, sql: str, params: Any = ()) -> Answer:
+        try:
+            result = self.execute(sql, params)
+        except StoreError as error:
+            return Answer(error.info.sqlstate, message=error.info.message)
+        return Answer("", [(column.name, column.type) for column in result.columns], result.rows, result.row_count)
+
+    def _control(self, verb: str, name: str) -> None:
+        """The client has no call that releases a savepoint, because that changes no data."""
+        transaction = self.transaction
+        if verb == "BEGIN":
+            self.transaction = self.client.transaction()
+            self.transaction.begin()
+        elif verb in ("COMMIT", "ROLLBACK") and transaction is not None:
+            self.transaction = None
+            transaction.commit() if verb == "COMMIT" else transaction.rollback()
+        elif verb in ("SAVEPOINT", "ROLLBACK TO"):
+            transaction.savepoint(name) if verb == "SAVEPOINT" else transaction.rollback_to(name)
+
+    def explain(self, sql: str, params: Any = ()) -> str:
+        return "\n".join(line for (line,) in self.execute(f"EXPLAIN {sql}", params).rows)
+
+    def is_fast(self, sql: str, params: Any = ()) -> bool:
+        return self.explain(sql, params).startswith("The shards run")
+
+    def clear(self) -> None:
+        self.execute("ROLLBACK")
+        if drops := [(sql, []) for (sql,) in self.execute(_OWN_OBJECTS).rows]:
+            self.client.execute_many(drops)
+
+
+class Both(NamedTuple):
+    theirs: Postgres
+    ours: Store
+
+    def ask(self, sql: str, params: Sequence[Any] = ()) -> tuple[Answer, Answer]:
+        return self.theirs.ask(sql, params), self.ours.ask(sql, params)
+
+    def run(self, sql: str, params: Sequence[Any] = ()) -> None:
+        """Runs a statement that must succeed on both."""
+        theirs, ours = self.ask(sql, params)
+        assert not theirs.error, f"{sql}: {theirs}"
+        assert not ours.error, f"{sql}: {ours}"
+
+    def clear(self) -> None:
+        self.theirs.clear()
+        self.ours.clear()
+
+
+def difference(theirs: Answer, ours: Answer, is_ordered: bool) -> str:
+    """Describes how the answers differ, or returns "". Values are compared by their `repr`, so that NaN equals itself,
+    and -0 differs from 0, as true does from 1."""
+    arrange = list if is_ordered else sorted
+    one, other = (
+        (each.error, list(each.columns), each.row_count, arrange(map(repr, each.rows))) for each in (theirs, ours)
     )
+    return "" if one == other else f"\n  PostgreSQL: {theirs}\n  store:      {ours}"
 
 
-def _nearly(one: str | None, other: str | None) -> bool:
-    return one is not None and other is not None and math.isclose(float(one), float(other), rel_tol=LAST_DIGITS)
+def gathered(sql: str) -> str:
+    """Returns an equivalent of a simple statement that the shards cannot run themselves."""
+    return f"WITH unused AS (SELECT) {sql}"
 
 
-def _excused(sql: str, theirs: str, ours: str) -> bool:
-    """Returns whether different errors are acceptable.
+@contextmanager
+def store(constants: Sequence[str] = ()) -> Iterator[Store]:
+    """Starts a node with `constants` as in node.py. Its directory stays if the block fails."""
+    wrapper = [sys.executable, "-m", "tests.sql.node", *NO_LONG_TASKS, *constants]
+    options = {"wrapper": wrapper, "constants": {"history_kept_ms": int(TIMEOUT_S * 1000)}}  # dropped tables go sooner
+    with (
+        served(Path(tempfile.mkdtemp(prefix="txstore-sql-")), nodes=1, replicas=1, **options) as cluster,
+        Cluster.connect(cluster.endpoints(), secret=cluster.secret, timeout=TIMEOUT_S) as client,
+    ):
+        yield Store(client)
 
-    A statement with several faults may report any of them. PostgreSQL's planner decides which rows are evaluated and
-    can raise a data error, unless the statement reads exactly one row or all rows.
-    """
-    if theirs and ours:
-        return "42601" in (theirs, ours) or {theirs[:2], ours[:2]} <= {"22", "23"}
-    one_row = "WHERE id = " in sql or not any(word in sql for word in ("WHERE", "HAVING", "LIMIT", "OFFSET"))
-    return (theirs or ours)[:2] == "22" and not one_row
+
+@contextmanager
+def both(constants: Sequence[str] = ()) -> Iterator[Both]:
+    with reference() as address, store(constants) as ours:
+        theirs = Postgres(address)
+        with theirs.connection:
+            yield Both(theirs, ours)

@@ -1,24 +1,20 @@
-"""Compares the store on three shards with PostgreSQL 15, on known traps and on random statements.
+"""Compares the store with PostgreSQL on known traps and on random expressions over one table.
 
-The store must give the same answer, fail with the same sqlstate, or refuse the statement as unsupported (0A000).
+Each statement runs as it is, which mostly means on the shards. The traps, and a quarter of the random statements, also
+run in a form that must be gathered.
 """
 
 from __future__ import annotations
 
 import random
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from tests.sql.both import Postgres, ask_store, difference
-from tests.sql.statements import TABLE, Generator, rows
-from tests.sql.store import Store
+from tests.sql.expressions import Generator
+from tests.sql.one_table import complaints
 
 ROUNDS = 900
-MOST_REFUSED = 0.15
-
-INSERT = f"INSERT INTO t VALUES ({', '.join(f'${i}' for i in range(1, 13))})"
 
 TRAPS = (Path(__file__).parent / "traps.txt").read_text(encoding="utf-8").splitlines()
 
@@ -96,68 +92,21 @@ WITH_PARAMETERS: list[tuple[str, list[object]]] = [
 ]
 
 
-@pytest.fixture(scope="module")
-def theirs(postgres):
-    other = Postgres(postgres)
-    other.ask("DROP TABLE IF EXISTS t", keep=True)
-    other.ask(TABLE, keep=True)
-    for row in table_rows():
-        assert other.ask(INSERT, row, keep=True).error == ""
-    yield other
-    other.connection.close()
-
-
-@pytest.fixture(scope="module")
-def ours():
-    store = Store()
-    store.execute(TABLE)
-    for row in table_rows():
-        store.execute(INSERT, row)
-    return store
-
-
-def table_rows():
-    return rows(random.Random(20), 14)
-
-
-def compare(theirs, ours, sql, params=()):
-    wanted, got = theirs.ask(sql, params), ask_store(ours, sql, params)
-    told = difference(sql, wanted, got)
-    if not told and sql.startswith("SELECT") and not got.error:
-        told = pushed_or_not(sql, got, ask_store(ours, sql, params, pushdown=False))
-    return [f"{sql} {params}: {told}"] if told else []
-
-
-def pushed_or_not(sql, pushed, whole):
-    """Describes any difference that pushdown makes. A pushed LIMIT may skip rows that would raise an error."""
-    rows = [answer.rows if "ORDER BY" in sql else sorted(answer.rows, key=repr) for answer in (pushed, whole)]
-    is_spared = whole.error[:2] == "22" and ("LIMIT" in sql or "OFFSET" in sql)
-    is_same = rows[0] == rows[1] and pushed.error == whole.error
-    return "" if is_same or is_spared else f"with pushdown {pushed}; without {whole}"
-
-
-def test_known_traps_agree_with_postgresql(theirs, ours):
-    found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS] for line in compare(theirs, ours, sql)]
+@pytest.mark.parametrize("part", range(3))
+def test_known_traps_agree_with_postgresql(with_table, part):
+    found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS][part::3] for line in complaints(with_table, sql)]
     assert not found, "\n".join(found)
 
 
-def test_parameters_take_the_types_that_postgresql_gives_them(theirs, ours):
-    found = [line for sql, params in WITH_PARAMETERS for line in compare(theirs, ours, sql, params)]
+def test_parameters_take_the_types_that_postgresql_gives_them(with_table):
+    found = [line for sql, params in WITH_PARAMETERS for line in complaints(with_table, sql, params)]
     assert not found, "\n".join(found)
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_random_statements_agree_with_postgresql(theirs, ours, seed):
+def test_random_statements_agree_with_postgresql(with_table, seed):
     rng = random.Random(seed)
     generator = Generator(rng)
-    found, outcomes = [], Counter()
-    for _ in range(ROUNDS):
-        sql = generator.select() if rng.random() < 0.7 else generator.write()
-        wanted, got = theirs.ask(sql), ask_store(ours, sql)
-        told = difference(sql, wanted, got)
-        if not told and sql.startswith("SELECT") and not got.error:
-            told = pushed_or_not(sql, got, ask_store(ours, sql, pushdown=False))
-        found += [f"{sql}: {told}"] if told else []
-        outcomes[got.error == "0A000"] += 1
-    assert not found, f"seed {seed}\n" + "\n".join(found)
-    assert outcomes[True] < MOST_REFUSED * ROUNDS, "too many statements were refused"
+    statements = [generator.select() if rng.random() < 0.7 else generator.write() for _ in range(ROUNDS)]
+    found = [line for at, sql in enumerate(statements) for line in complaints(with_table, sql, gathers=at % 4 == 0)]
+    assert not found, "\n".join(found)

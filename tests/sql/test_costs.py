@@ -1,26 +1,26 @@
-"""No text from a client can keep a node's event loop busy. These inputs once took seconds or minutes.
+"""No text from a client can keep a node or its helpers busy. These inputs once took seconds or minutes.
 
 The time limit is generous to allow for a busy machine. Each input used to exceed it many times over.
 """
 
 from __future__ import annotations
 
-import sys
 import time
 from contextlib import contextmanager, suppress
 
 import pytest
 
-from nodes.errors import BadRequest, NotSupported, TooLarge
+from nodes.errors import BadRequest, TooLarge
+from nodes.sql import text as texts
 from nodes.sql import types
-from nodes.sql.parse import MAX_LENGTH, MAX_TOKENS
-from nodes.sql.patterns import like
-from nodes.sql.plan import plan
-from tests.sql.store import Store
+from nodes.sql.values.patterns import like
+from tests.mirror import Schema
+from tests.sql.both import REFUSED, difference
+from tests.sql.conftest import ACCOUNTS
 
 MOST_SECONDS = 5.0
 LONG = 1_000_000  # characters
-SHORT, MOST_CALLS = 1_000, 500_000  # characters; calls and returns (a text of 1,000 tokens needs 230,000)
+SHORT = 1_000
 
 
 @contextmanager
@@ -63,33 +63,30 @@ def test_the_cost_of_a_pattern_with_underscores_is_bounded(pattern):
     assert like(prose, "%e_x%", "\\") == 0
 
 
-@pytest.mark.parametrize(
-    ("sql", "params"),
-    [
-        ("SELECT 1e-4400 + 1", []),
-        ("SELECT 1e999 * 1e999 * 1e999 * 1e999 * 1e999", []),
-        ("SELECT 1.0 * $1 * $1 * $1 * $1", ["1e1500"]),
-        ("SELECT 1e-3000 * 1e-3000", []),
-        (f"SELECT {'9' * 4301}", []),
-        (f"SELECT -{'9' * 4301}", []),
-        (f"SELECT 1 ORDER BY {'9' * 4301}", []),
-        (f"SELECT 1 WHERE 1 < {'9' * 4301}", []),
-        (f"SELECT 1 LIMIT {'9' * 4301}", []),
-        ("SELECT $1 + 1.5", ["1e-4400"]),
-        ("SELECT $1 + 1.5", [10**5000]),
-        ("SELECT '1e999999'::numeric", []),
-        ("SELECT 1 WHERE 1.5 < $1", [-(10**4300)]),
-    ],
-    ids=lambda value: str(value)[:40] if isinstance(value, str) else "",
-)
-def test_a_number_with_too_many_digits_is_refused(sql, params):
-    with pytest.raises(NotSupported, match=r"digits|characters"):
-        Store().execute(sql, params)
+def test_a_number_with_very_many_digits_gets_the_answer_of_postgresql_or_is_refused(sides):
+    for sql, *params in [
+        ("SELECT 1e-4400 + 1",),
+        ("SELECT 1e999 * 1e999 * 1e999 * 1e999 * 1e999",),
+        ("SELECT 1e-3000 * 1e-3000",),
+        (f"SELECT -{'9' * 4301}",),
+        (f"SELECT 1 ORDER BY {'9' * 4301}",),
+        (f"SELECT 1 WHERE 1 < {'9' * 4301}",),
+        (f"SELECT 1 LIMIT {'9' * 4301}",),
+        ("SELECT '1e999999'::numeric",),
+    ]:
+        assert not difference(*sides.ask(sql, params), is_ordered=True), sql[:50]
+    for sql, value in [("SELECT 1.0 * $1 * $1 * $1 * $1", "1e1500"), ("SELECT $1 + 1.5", "1e-4400")]:
+        assert sides.ours.ask(sql, [value]).error == REFUSED
 
 
-def test_arithmetic_works_on_numbers_with_many_digits():
-    found = Store().execute("SELECT 1e-1990 * 1e-1990 > 0, 1e990 * 1e990 / 3e1980 < 1, 1e990 % 7, -1e-990 < 0")
+def test_arithmetic_works_on_numbers_with_many_digits(store):
+    found = store.execute("SELECT 1e-1990 * 1e-1990 > 0, 1e990 * 1e990 / 3e1980 < 1, 1e990 % 7, -1e-990 < 0")
     assert found.rows == [[True, True, str(10**990 % 7), True]]
+
+
+@pytest.fixture(scope="module")
+def schema() -> Schema:
+    return Schema(ACCOUNTS, f"CREATE TABLE wide (a INT PRIMARY KEY, {', '.join(f'c{i} INT' for i in range(999))})")
 
 
 def nested(text: str, innermost: str) -> str:
@@ -104,27 +101,23 @@ def nested(text: str, innermost: str) -> str:
         nested("CASE {} WHEN 1 THEN 1 WHEN 2.5 THEN 2 END", "id"),
         nested("coalesce(({}) BETWEEN open AND true, open)", "open"),
         nested("coalesce(({}) IN (open, true, false, NOT open), open)", "open"),
+        nested("nullif({}, 1)", "id"),
+        nested("date_trunc('day', {})", "now()"),
         nested("(balance < 1.5 OR ({}))", "open"),
     ],
-    ids=["CASE", "BETWEEN", "IN", "OR"],
+    ids=["CASE", "BETWEEN", "IN", "nullif", "date_trunc", "OR"],
 )
-def test_repeated_operands_do_not_double_with_each_nesting_level(bank, sql):
-    with soon(), suppress(NotSupported):  # "a condition of this size"
-        plan(f"SELECT {sql} FROM accounts", bank)
+def test_repeated_operands_do_not_double_with_each_nesting_level(schema, sql):
+    with soon(), suppress(TooLarge):
+        schema.plan(f"SELECT {sql} FROM accounts")
 
 
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "SELECT " + ", ".join(["1"] * 200_000),
-        "SELECT " + "(" * (MAX_LENGTH - 10),
-        f"SELECT id FROM accounts WHERE id IN ({', '.join(['id'] * MAX_TOKENS)})",
-    ],
-    ids=["very long", "of signs", "long"],
-)
-def test_a_statement_that_would_take_long_to_plan_is_refused(bank, sql):
-    with soon(), pytest.raises(TooLarge):
-        plan(sql, bank)
+@pytest.mark.parametrize("part", ["(", "'", "$a", "/*", "1,", '"', "e'\\", "?", ":a "])
+def test_a_long_text_is_split_quickly_and_one_beyond_the_limit_is_refused(part):
+    with soon(), suppress(BadRequest, TooLarge):
+        texts.read(part * (LONG // 10), texts.MARKS)
+    with pytest.raises(TooLarge):
+        texts.read(part * (texts.MAX_LENGTH + 1), texts.MARKS)
 
 
 def repeated(head: str, unit: str, tail: str = "", separator: str = ",") -> str:
@@ -141,38 +134,24 @@ def enclosed(before: str, innermost: str, after: str, head: str = "SELECT ") -> 
 @pytest.mark.parametrize(
     "sql",
     [
-        enclosed("decimal(", "1", ")"),
         enclosed("text(", "1", ")"),
-        enclosed("lower(", "owner", ")"),
+        enclosed("lower(", "'a'", ")"),
         enclosed("(", "1", ")"),
-        repeated("SELECT 1 FROM accounts ", "JOIN accounts", separator=" "),
-        repeated("SELECT 1 FROM accounts ", "STRAIGHT_JOIN accounts", separator=" "),
+        "SELECT 1 FROM accounts " + " ".join(f"JOIN accounts a{at} USING (id)" for at in range(30)),
+        enclosed("(SELECT ", "id", " FROM accounts)"),
         repeated("SELECT ", "1"),
         repeated("SELECT * FROM wide ORDER BY ", "a"),
         repeated("SELECT * FROM wide GROUP BY ", "a"),
-        repeated("SELECT a FROM wide GROUP BY ", "a", separator="+"),
+        repeated("SELECT 1 FROM wide GROUP BY ", "a", separator="+"),
         repeated("SELECT a FROM wide WHERE 1/a IN (", "1/a", ")"),
         repeated("INSERT INTO wide VALUES ", "(1)"),
         repeated("SELECT ", "1e999*1e999*1e999*1e990/7"),
     ],
     ids=lambda sql: sql[:30],
 )
-def test_a_short_text_is_planned_with_little_work(bank, sql):
-    """Counts calls rather than time, so that machine load does not matter and runaway planning is stopped."""
-    bank.execute(f"CREATE TABLE wide (a INT PRIMARY KEY, {', '.join(f'c{i} INT' for i in range(999))})")
-    calls = 0
-
-    def count(*_: object) -> None:
-        nonlocal calls
-        calls += 1
-        assert calls < MOST_CALLS, "a short text keeps the loop busy"
-
-    sys.setprofile(count)
-    try:
-        with suppress(BadRequest, NotSupported):
-            plan(sql, bank)
-    finally:
-        sys.setprofile(None)
+def test_a_short_text_is_planned_with_little_work(schema, sql):
+    with soon():
+        schema.plan(sql)
 
 
 def test_a_thousand_rows_may_be_inserted_at_once(bank):
@@ -180,7 +159,7 @@ def test_a_thousand_rows_may_be_inserted_at_once(bank):
     assert bank.execute(f"INSERT INTO accounts (id, owner, balance) VALUES {rows}").row_count == 1_000
 
 
-def test_a_table_may_have_many_checks_without_names(bank):
+def test_a_table_may_have_many_checks_without_names():
     checks = ", ".join(["CHECK (id > 0)"] * 1_000)
-    bank.execute(f"CREATE TABLE checked (id INT PRIMARY KEY, {checks})")
-    assert len({check.name for check in bank.tables["checked"].checks}) == 1_000
+    table = Schema(f"CREATE TABLE checked (id INT PRIMARY KEY, {checks})").table("checked")
+    assert len({check.name for check in table.checks}) == 1_000

@@ -7,90 +7,67 @@ from pathlib import Path
 
 import pytest
 
-from nodes.errors import NotSupported, TooLarge
-from nodes.sql.ddl import SYSTEM_TABLE
-from nodes.sql.plan import plan
-from tests.sql.store import Store
+from nodes.errors import TooLarge
+from tests.mirror import Schema
+from tests.sql.both import REFUSED
 
 PAGE = (Path(__file__).parents[2] / "docs" / "sql.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sql( refused)?\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
-def statements(refused: bool) -> list[str]:
-    blocks = [text for mark, text in BLOCKS if bool(mark) is refused]
-    return [statement.strip() for text in blocks for statement in re.split(r";\n", text) if statement.strip()]
+TABLE = "CREATE TABLE t (a INT, b INT, PRIMARY KEY (a, b)) SHARD BY (b)"
 
 
-def test_the_supported_examples_run():
-    store = Store()
-    given = [store.execute(sql) for sql in statements(refused=False)]
-    assert len(given) > 10
-    assert sum(result.row_count for result in given) == 18
-    assert list(store.tables) == [SYSTEM_TABLE.name]
+def test_the_examples_run_or_are_refused_as_they_are_marked(store):
+    marked = [
+        (sql, REFUSED if mark else "") for mark, text in BLOCKS for sql in re.split(r"(?<=;)\n", text) if sql.strip()
+    ]
+    assert [(sql, store.ask(sql).error) for sql, _ in marked] == marked
+    assert {error for _, error in marked} == {REFUSED, ""}
 
 
-@pytest.mark.parametrize("sql", statements(refused=True))
-def test_the_unsupported_examples_are_refused(sql):
-    with pytest.raises(NotSupported) as caught:
-        Store().execute(sql)
-    assert caught.value.info.sqlstate == "0A000"
-
-
-def insert(first, count):
-    return "INSERT INTO t VALUES " + ", ".join(f"({number}, 2, 3, 4)" for number in range(first, first + count))
+def number_told(pattern):
+    (found,) = re.findall(pattern.replace(" ", r"\s+"), PAGE)
+    return int(found.replace(",", ""))
 
 
 # Maps the pattern of a documented limit to a function that builds a statement of that size with its parameters.
 BOUNDS = {
-    r"an INSERT of ([\d,]+) rows of four values": lambda count: (insert(0, count),),
-    r"text has at most ([\d,]+) characters": lambda count: (f"SELECT '{'a' * (count - 9)}'",),
-    r"and ([\d,]+)\s+words, values and signs": lambda count: (
-        f"SELECT {'-' * (count % 2)}1 IN ({', '.join(['1'] * ((count - 4) // 2))})",
+    r"([\d,]+) characters, [\d,]+ parameters": lambda count: (f"SELECT 1 --{'a' * (count - 11)}", []),
+    r"characters, ([\d,]+) parameters": lambda count: (f"SELECT 1 IN ({', '.join('?' * count)})", [1] * count),
+    r"NUMERIC of up to ([\d,]+) digits": lambda count: (
+        "SELECT $1::numeric * $2",
+        [f"1e{count // 2}", f"1e{(count - 1) // 2}"],
     ),
-    r"patterns up to ([\d,]+) characters": lambda count: ("SELECT $1 LIKE $1", "a" * count),
-    r"exact, up to ([\d,]+) digits": lambda count: (f"SELECT 1e{count // 2} * 1e{(count - 1) // 2}",),
-    r"written with up to ([\d,]+) characters": lambda count: ("SELECT $1::numeric", "9" * count),
+    r"columns of a table \| ([\d,]+)": lambda count: (
+        f"CREATE TABLE t{count} (a INT PRIMARY KEY{''.join(f', c{at} INT' for at in range(1, count))})",
+        [],
+    ),
 }
-
-
-def number_told(pattern):
-    (found,) = re.findall(pattern, PAGE)
-    return int(found.replace(",", ""))
-
-
-@pytest.fixture
-def store():
-    made = Store()
-    made.execute("CREATE TABLE t (a INT, b INT, c INT, d INT, PRIMARY KEY (a, b)) SHARD BY (b)")
-    return made
 
 
 @pytest.mark.parametrize("pattern", BOUNDS)
 def test_each_limit_is_as_documented(store, pattern):
     count = number_told(pattern)
-    (sql, *params), (longer, *others) = map(BOUNDS[pattern], (count, count + 1))
-    store.execute(sql, params)
-    with pytest.raises((TooLarge, NotSupported)):
-        store.execute(longer, others)
+    store.execute(*BOUNDS[pattern](count))
+    assert store.ask(*BOUNDS[pattern](count + 1)).error[:2] in ("54", "0A")
 
 
-def test_the_limit_on_result_rows_is_as_documented(store):
-    count = number_told(r"result has at most ([\d,]+) rows")
-    for first in range(0, count, 500):
-        store.execute(insert(first, 500))
-    assert store.execute("SELECT a FROM t").row_count == count
-    store.execute(insert(count, 1))
-    with pytest.raises(TooLarge, match=f"{count} rows .* on each shard"):
-        store.execute("SELECT a FROM t")
+def test_the_limit_on_result_rows_is_as_documented_even_if_each_shard_is_within_it(store):
+    count = number_told(r"also ([\d,]+) rows, on each shard")
+    store.execute(TABLE)
+    store.execute("INSERT INTO t SELECT b, b FROM generate_series(0, $1::int) AS b", [count])
+    assert store.execute("SELECT a FROM t WHERE a > 0").row_count == count
+    assert store.execute("SELECT a FROM t ORDER BY a LIMIT $1", [count]).row_count == count
+    for sql in ("SELECT a FROM t", "SELECT a FROM t ORDER BY a", "SELECT a, count(*) FROM t GROUP BY a"):
+        with pytest.raises(TooLarge, match=f"{count} rows"):
+            store.execute(sql)
 
 
-def test_the_limits_on_row_locks_are_as_documented(store):
-    def locks(*counts):
-        lists = [", ".join(map(str, range(count))) for count in counts]
-        bound = plan("DELETE FROM t WHERE a IN ({}) AND b IN ({})".format(*lists), store).bind(0, [], store.shards)
+def test_the_limit_on_row_locks_is_as_documented():
+    def locks(count):
+        bound = schema.bind(f"DELETE FROM t WHERE b = 1 AND a IN ({', '.join(map(str, range(count)))})")
         return sum(len(fragment.locks) for fragment in bound.fragments.values())
 
-    one = number_told(r"up to ([\d,]+) values of one list")
-    several = number_told(r"or ([\d,]+)\s+combinations of several")
-    assert locks(1, one) > one > locks(1, one + 1)
-    assert locks(2, several // 2) > several > locks(2, several // 2 + 1)
+    schema, most = Schema(TABLE), number_told(r"locks those rows \(up to ([\d,]+)")
+    assert locks(most) > most > locks(most + 1)

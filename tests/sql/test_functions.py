@@ -1,108 +1,86 @@
-"""Calls every function that PostgreSQL 15 or sqlglot knows, with many argument types and in every call syntax.
+"""Calls each operator, function and cast that the shards evaluate themselves, with values at the edges of its types.
 
-An answer must have PostgreSQL's value, type and column name. A function that the store reports as unknown must be
-unknown to PostgreSQL too.
+The shards find one by its name and the families of its types. So the test tries every signature that PostgreSQL has
+for such a name, because a wrong match would go unnoticed otherwise.
 """
 
 from __future__ import annotations
 
+import math
 import random
-from itertools import chain, product
+from itertools import product
 
 import pytest
-from sqlglot.dialects.postgres import Postgres as Dialect
 
-from nodes.sql.calls import FUNCTIONS, SPECIAL
-from nodes.sql.postgres_names import CALLABLE
-from tests.sql.both import ask_store, difference
-from tests.sql.test_against_postgres import ours, theirs
+from nodes.sql import types
+from nodes.sql.fast import operators
+from tests.sql.one_table import complaint
 
-__all__ = ["ours", "theirs"]
-
-KNOWN = sorted({*FUNCTIONS, *SPECIAL} - {"now", "current_timestamp"})  # these two depend on the time
-OF_SQLGLOT = sorted(
-    {name.lower() for name in (*Dialect.Parser.FUNCTIONS, *Dialect.Parser.FUNCTION_PARSERS) if name.isidentifier()}
-)
-VALUES = ["NULL", "'2'", "2", "2::bigint", "1.5", "2.5::float8", "'é'::text", "true", "'\\x62'::bytea",
-          "'0197a3b4-0000-7fff-8000-00000000002a'::uuid", "'2024-02-29T12:00:00Z'::timestamptz"]  # fmt: skip
-USUAL = ["2", "", "s, 'a%'", "7, 4, 2"]
-SAMPLES = 200  # the number of calls with three arguments, and again with four
-
-FORMS = [
-    "{}(DISTINCT {})", "{}(ALL {})", "{}(DISTINCT)", "{}(*)", "{}(t.*)", "{}(DISTINCT *)", "{}(VARIADIC {})",
-    "{}(VARIADIC ARRAY[{}])", "{}({} ORDER BY 1)", "{}(ORDER BY {})", "{}({}) FILTER (WHERE true)", "{}({}) OVER ()",
-    "{}({}) OVER w", "{}() WITHIN GROUP (ORDER BY {})", "{}(x => {})", "{}(x := {})", "{}({} AS x)", "{}(({}))",
-    "pg_catalog.{}({})", "public.{}({})", "nowhere.{}({})", 'pg_catalog."{}"({})', '"{}"({})', "{}/* x */({})",
-    "{} -- x\n ({})", "{} /* sqlglot.anonymous */ ({})", "{}({}) /* sqlglot.anonymous */", "{}({}) IGNORE NULLS",
-    "{}({} LIMIT 1)", "{}({} FROM 1)", "{}({} FROM 1 FOR 1)", "{}({} FOR 1)", "{}({} FOR 1 FROM 2)",
-    "{}({} SIMILAR 'a' ESCAPE '#')", "{}({} IN 'a')", "{}({} USING utf8)", "{}({}).x", "({}({})).x", "{{fn {}({})}}",
-    "{}({})::text", "-{}({})", "CASE WHEN true THEN {}({}) END", "{}(SELECT {})", "{}((SELECT {}))", "{}({},)",
-    "{}({}", "{}({}))", "{} {}", "{}[{}]", "{}({}) x", "{}({}) AS {}",
-]  # fmt: skip
-
-
-WORDS = [
-    "SELECT 7 {} 2",
-    "SELECT s {} 'a%' FROM t WHERE id = 3",
-    "SELECT {} 2",
-    "SELECT {} '2'",
-    "SELECT 2 {}",
-    "SELECT 2 NOT {} 3",
-    "SELECT 2 IS {}",
-    "SELECT '2'::{}",
-    "SELECT {}(2) '2'",
-    "SELECT id {} FROM t WHERE id = 3",
-]
+SAMPLES = 30  # of the combinations of values, for each signature
+_MOMENTS = ["0001-01-01T00:00:00", "1969-12-31T23:59:59.999999", "2024-02-29T12:30:30.5", "9999-12-31T23:59:59"]
+_TEXTS = ["", "a", "A", "aé€", "a%", "_", "\\\\", " 1 ", "abc  "]
+VALUES = {
+    "boolean": [True, False],
+    "smallint": [0, 1, -1, 7, 32767, -32768],
+    "integer": [0, 1, -1, 2, -7, 32768, 2**31 - 1, -(2**31)],
+    "bigint": [0, 1, -1, 7, 2**31, 2**53 + 1, 2**63 - 1, -(2**63)],
+    "real": [0.0, 0.1, -1.5, 16777216.0, math.inf, math.nan],
+    "double precision": [0.0, -0.0, 0.1, 2.5, -3.5, 1e15, 2.0**31, 2.0**63, 1e308, 5e-324, math.inf, math.nan],
+    "numeric": ["0", "0.00", "1.50", "-2.5", "0.001", "7", "2147483647.5", "1e30", "NaN", "Infinity", "-Infinity"],
+    "text": _TEXTS,
+    "character varying": _TEXTS,
+    "bytea": [b"", b"\0", b"a\0b", b"\xff"],
+    "uuid": ["0" * 32, "0197A3B4-0000-7fff-8000-00000000002a"],
+    "date": ["0001-01-01", "1969-12-31", "2024-02-29", "9999-12-31", "infinity", "-infinity"],
+    "time without time zone": ["00:00:00", "12:30:30.5", "23:59:59.999999"],
+    "timestamp without time zone": [*_MOMENTS, "infinity", "-infinity"],
+    "timestamp with time zone": [*(f"{each}Z" for each in _MOMENTS), "infinity", "-infinity"],
+}
+_LISTED = {*operators.COMPARISONS, *(key[0] for key in (*operators._TEMPLATES, *operators._INTEGER_RESULTS))}
+NAMES = sorted(_LISTED - {"text", "numeric", "varchar"})  # the shards run these only as casts
+_OPERATORS = """SELECT array_remove(ARRAY[oprleft, oprright], 0)::regtype[] FROM pg_operator WHERE oprname = $1"""
+_FUNCTIONS = """SELECT proargtypes::regtype[] FROM pg_proc WHERE proname = $1 AND prokind = 'f'"""
+_FITTED = ("varchar(2)", "numeric(3, 1)", "numeric(2, -1)", "numeric(2, 4)", "timestamp(0)", "time(0)")
+_SPANS = ("1 day", "-25 hours", "1 microsecond", "1 month")
+_UNITS = ("second", "minute", "hour", "day", "month", "DAY")
 
 
-def disagreements(theirs, ours, statements, only_answered=False):
-    """Returns the differences as text. Statements that the store does not support are not sent to PostgreSQL."""
-    found = []
-    for sql in statements:
-        got = ask_store(ours, sql)
-        if got.error == "0A000" or (got.error and only_answered):
+def differences(sides, forms):
+    """Compares the forms that the shards run. Each is an expression over `{}`, and the types of its arguments."""
+    found, fast = [], 0
+    for form, listed in forms:
+        sql = "SELECT " + form.format(*(f"${at}::{type}" for at, type in enumerate(listed, 1)))
+        nulls = [None] * len(listed)
+        if sides.theirs.ask(sql, nulls).error or not sides.ours.is_fast(sql, nulls):
             continue
-        if told := difference(sql, theirs.ask(sql), got):
-            found.append(f"{sql}: {told}")
+        fast += 1
+        combinations = list(product(*([*VALUES[type], None] for type in listed)))
+        for params in random.Random(sql).sample(combinations, min(SAMPLES, len(combinations))):
+            told = complaint(sql, *sides.ask(sql, params), is_ordered=True)
+            found += [f"{sql} {params}{told}"] if told else []
+    assert fast, "the shards run none of these"
     return "\n".join(found)
 
 
-def calls(name, lists):
-    return [f"SELECT {name}({arguments}) FROM t WHERE id = 3" for arguments in lists]
+def test_every_type_of_the_engine_has_values_here(sides):
+    names = sides.theirs.ask("SELECT format_type(unnest($1::oid[]), NULL)", [list(types.NATIVE)]).rows
+    assert {name for (name,) in names} == set(VALUES)
 
 
-def test_the_names_that_postgresql_can_call_are_known(theirs):
-    functions, types = "SELECT proname FROM pg_proc", "SELECT typname FROM pg_type WHERE typrelid = 0 AND typelem = 0"
-    found = theirs.ask(f"{functions} UNION {types} AND typnamespace = 'pg_catalog'::regnamespace")
-    assert {name for (name,) in found.rows} == CALLABLE
-
-
-def test_no_name_is_mistaken_for_another_function_or_an_operator(theirs, ours):
-    names = sorted({*CALLABLE, *OF_SQLGLOT, "lenght"} - {*KNOWN, "now"})
-    lists = [USUAL if name in OF_SQLGLOT else USUAL[:1] for name in names]
-    told = disagreements(theirs, ours, chain.from_iterable(map(calls, names, lists)))
+@pytest.mark.parametrize("name", NAMES)
+def test_each_signature_gives_the_values_and_errors_of_postgresql(sides, name):
+    forms = []
+    for (listed,) in sides.theirs.ask(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:
+        marks = ["{}"] * len(listed)
+        form = f'"{name}"({", ".join(marks)})' if name[0].isalpha() else f"{'{}' * (len(listed) - 1)} {name} {{}}"
+        forms += [(form, listed)] if set(listed) <= set(VALUES) else []
+    told = differences(sides, forms)
     assert not told, told
 
 
-@pytest.mark.parametrize("name", KNOWN)
-def test_a_function_is_chosen_by_the_types_of_its_arguments(theirs, ours, name):
-    lists = [list(map(", ".join, product(VALUES, repeat=count))) for count in range(3)]
-    rng = random.Random(name)
-    lists += [[", ".join(rng.choices(VALUES, k=count)) for _ in range(SAMPLES)] for count in (3, 4)]
-    told = disagreements(theirs, ours, calls(name, chain.from_iterable(lists)))
-    assert not told, told
-
-
-@pytest.mark.parametrize("name", [*KNOWN, "LOWER", "lenght", "left"])
-def test_every_form_of_a_call_is_read_as_postgresql_reads_it(theirs, ours, name):
-    made = [form.format(name, value, name) for form, value in product(FORMS, ["s", "'ab'", "2"])]
-    told = disagreements(theirs, ours, [f"SELECT {call} FROM t WHERE id = 3" for call in made])
-    assert not told, told
-
-
-def test_no_word_is_accepted_as_an_operator_type_or_alias_unless_postgresql_accepts_it(theirs, ours):
-    keywords = {word for (word,) in theirs.ask("SELECT word FROM pg_get_keywords()").rows}
-    words = sorted({*keywords, *map(str.lower, Dialect.Tokenizer.KEYWORDS), *OF_SQLGLOT} - {"current_timestamp"})
-    asked = [form.format(word) for form, word in product(WORDS, words)]
-    told = disagreements(theirs, ours, asked, only_answered=True)
+def test_casts_and_the_arithmetic_of_times_agree_with_postgresql(sides):
+    forms = [f"{{}}::{type}" for type in (*VALUES, *_FITTED)]
+    forms += [f"{{}} {sign} interval '{span}'" for sign, span in product("+-", _SPANS)]
+    forms += [f"date_trunc('{unit}', {{}})" for unit in _UNITS]
+    told = differences(sides, [(form, [type]) for form, type in product(forms, VALUES)])
     assert not told, told

@@ -4,28 +4,27 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.errors import StoreError
-from nodes.requests import Statement
-from nodes.sql.bound import Prepared
-from nodes.sql.plan import PlanCache
-from nodes.sql.prepare import permitted, prepare
-from tests.sql.store import Store
+from nodes.client import Cluster
+from nodes.errors import BadRequest
+from nodes.requests import Request, Statement
+from tests.sql.both import Store
 
-ALICE, PROGRAM = 7, 0
+ALICE = 7
 
 
 @pytest.fixture
-def store() -> Store:
-    store = Store()
-    for name in ("txstore_kept", "mine"):
-        store.execute(f"CREATE TABLE {name} (id BIGINT PRIMARY KEY, v BIGINT)")
-    return store
+def alice(store: Store) -> Cluster:
+    tables = [f"CREATE TABLE {name} (id SERIAL PRIMARY KEY, v BIGINT)" for name in ("txstore_kept", "mine")]
+    store.client.execute_many([(sql, []) for sql in (*tables, "CREATE VIEW shown AS TABLE txstore_kept")])
+    return store.client.on_behalf_of(ALICE)
 
 
-def asked_by(user: int, store: Store, *texts: str) -> Prepared:
-    found = prepare([Statement(sql) for sql in texts], PlanCache(), store, 2, 0)
-    assert found.error is None, found.error
-    return permitted(found, user)
+def is_denied(client: Cluster, *statements: Statement) -> bool:
+    try:
+        client.submit(Request(list(statements)))
+    except BadRequest as error:
+        return error.info.sqlstate == "42501"
+    return False
 
 
 @pytest.mark.parametrize(
@@ -35,29 +34,35 @@ def asked_by(user: int, store: Store, *texts: str) -> Prepared:
         "UPDATE Txstore_Kept SET v = 1",
         "DELETE FROM txstore_kept",
         "SELECT v FROM txstore_kept FOR UPDATE",
+        "SELECT 1 FROM mine JOIN txstore_kept USING (id) FOR UPDATE",
+        "WITH gone AS (DELETE FROM txstore_kept) SELECT 1",
+        "MERGE INTO txstore_kept USING mine ON true WHEN MATCHED THEN DELETE",
+        "DELETE FROM shown",
+        "SELECT setval('txstore_kept_id_seq', 5)",
         "ALTER TABLE txstore_kept ADD COLUMN w INT",
-        "DROP TABLE txstore_kept",
+        "ALTER TABLE txstore_kept RENAME TO taken",
+        "ALTER TABLE mine RENAME TO txstore_mine",
+        "ALTER TABLE mine ADD FOREIGN KEY (v) REFERENCES txstore_kept",
+        "CREATE UNIQUE INDEX single ON txstore_kept (v)",
+        "TRUNCATE txstore_kept",
+        "DROP TABLE txstore_kept CASCADE",
         "CREATE TABLE txstore_new (id INT PRIMARY KEY)",
     ],
 )
-def test_only_a_program_may_change_reserved_tables(store: Store, sql: str) -> None:
-    assert asked_by(PROGRAM, store, sql).error is None
-    error = asked_by(ALICE, store, sql).error
-    assert error is not None
-    assert error.sqlstate == "42501"
-    assert StoreError.of(error).args
+def test_only_a_program_may_change_reserved_tables(store: Store, alice: Cluster, sql: str) -> None:
+    assert is_denied(alice, Statement(sql))
+    store.execute(sql)
 
 
-def test_a_user_may_read_reserved_tables_and_change_other_tables(store: Store) -> None:
-    assert asked_by(ALICE, store, "SELECT v FROM txstore_kept", "UPDATE mine SET v = 1").error is None
+def test_a_user_may_read_reserved_tables_and_change_other_tables(alice: Cluster) -> None:
+    alice.execute_many([("SELECT v FROM txstore_kept", []), ("INSERT INTO mine TABLE txstore_kept", [])])
 
 
-def test_one_forbidden_statement_refuses_the_request(store: Store) -> None:
-    assert asked_by(ALICE, store, "UPDATE mine SET v = 1", "DELETE FROM txstore_kept").error is not None
+def test_one_forbidden_statement_refuses_the_request(alice: Cluster) -> None:
+    assert is_denied(alice, Statement("UPDATE mine SET v = 1"), Statement("DELETE FROM txstore_kept"))
 
 
-def test_a_program_may_add_its_own_statement_to_the_request_of_a_user(store: Store) -> None:
+def test_a_program_may_add_its_own_statement_to_the_request_of_a_user(alice: Cluster) -> None:
     own = Statement("INSERT INTO txstore_kept VALUES (1, 1)", of_program=True)
-    of_alice = Statement("DELETE FROM txstore_kept")
-    assert permitted(prepare([own], PlanCache(), store, 2, 0), ALICE).error is None
-    assert permitted(prepare([own, of_alice], PlanCache(), store, 2, 0), ALICE).error is not None
+    assert is_denied(alice, own, Statement("DELETE FROM txstore_kept"))
+    assert alice.submit(Request([own])).results[0].row_count == 1

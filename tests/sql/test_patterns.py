@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from nodes.errors import NotSupported, TooLarge
-from nodes.sql.patterns import MAX_PATTERN, like
+from nodes.sql.values.patterns import MAX_PATTERN, like
 
 
 def as_expression(pattern: str, escape: str) -> str | None:

@@ -2,28 +2,27 @@
 
 from __future__ import annotations
 
-import apsw
+from types import SimpleNamespace
+
 import pytest
 
 from nodes.errors import ExpectationFailed
 from nodes.sql import keys
-from nodes.sql.binding import MAX_COMBINED, MAX_KEYS
-from nodes.sql.plan import PlanCache, plan
-from nodes.sql.schema import SKIP_LOCKED, CreateTable, RowLocks
-from tests.sql.store import Store
+from nodes.sql.binding import MAX_COMBINED, MAX_KEYS, Binder
+from nodes.sql.prepare import PlanCache
+from nodes.sql.schema import SKIP_LOCKED, RowLocks
+from tests.mirror import Schema
 
 LEDGER = "CREATE TABLE ledger (account INT, number BIGINT, note TEXT, PRIMARY KEY (number, account)) SHARD BY (account)"
 
 
-@pytest.fixture
-def ledger() -> Store:
-    store = Store()
-    store.execute(LEDGER)
-    return store
+@pytest.fixture(scope="module")
+def ledger() -> Schema:
+    return Schema(LEDGER, shards=3)
 
 
-def bound(store, sql, params=(), shards=3):
-    return plan(sql, store).bind(0, list(params), shards)
+def bound(store, sql, params=()):
+    return store.bind(sql, list(params))
 
 
 def locks(store, sql, params=()):
@@ -51,8 +50,7 @@ def test_a_full_key_locks_the_key_on_its_shard(ledger):
 
 
 def test_a_single_column_key_has_no_prefix_locks():
-    store = Store()
-    store.execute("CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT)")
+    store = Schema("CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT)", shards=3)
     assert locks(store, "SELECT * FROM accounts WHERE id = 5") == {shard(5): [("IS", b""), ("S", key(5))]}
     assert locks(store, "INSERT INTO accounts VALUES (5, 1)") == {shard(5): [("IX", b""), ("X", key(5))]}
 
@@ -65,7 +63,7 @@ def test_for_update_takes_write_locks_and_for_share_takes_read_locks(ledger):
     assert locks(ledger, f"SELECT * FROM ledger {where} FOR SHARE") == read
     assert locks(ledger, "SELECT note FROM ledger WHERE account = 5 FOR UPDATE") == {shard(5): [("SIX", b"")]}
     assert locks(ledger, "SELECT note FROM ledger FOR SHARE NOWAIT") == {n: [("S", b"")] for n in (1, 2, 3)}
-    assert not plan(f"SELECT * FROM ledger {where} FOR SHARE", ledger).reads_only
+    assert not ledger.bind(f"SELECT * FROM ledger {where} FOR SHARE").reads_only
 
 
 def test_skip_locked_locks_only_what_it_finds(ledger):
@@ -74,7 +72,7 @@ def test_skip_locked_locks_only_what_it_finds(ledger):
     assert locks(ledger, "SELECT note FROM ledger FOR SHARE SKIP LOCKED") == {n: [("IS", b"")] for n in (1, 2, 3)}
     made = bound(ledger, "SELECT note FROM ledger ORDER BY note LIMIT $1 FOR UPDATE SKIP LOCKED", [4])
     assert {part.rows for part in made.fragments.values()} == {RowLocks("X", SKIP_LOCKED, 2, 4)}
-    assert [part.params for part in made.fragments.values()] == [[4, 4, 0]] * 3
+    assert [part.params[-2:] for part in made.fragments.values()] == [[4, 0]] * 3
 
 
 def test_lists_of_full_keys_lock_every_key(ledger):
@@ -95,8 +93,7 @@ def test_a_key_prefix_is_locked_on_every_shard_that_may_hold_it(ledger, rest):
 
 
 def test_a_key_prefix_that_includes_the_shard_key_goes_to_one_shard():
-    store = Store()
-    store.execute("CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT, PRIMARY KEY (a, b, c)) SHARD BY (b)")
+    store = Schema("CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT, PRIMARY KEY (a, b, c)) SHARD BY (b)", shards=3)
     assert locks(store, "SELECT * FROM lines WHERE a = 7 AND b = 5 AND c > 'x'") == {
         shard(5): [("IS", b""), ("IS", key(7)), ("S", key(7, 5))]
     }
@@ -105,8 +102,7 @@ def test_a_key_prefix_that_includes_the_shard_key_goes_to_one_shard():
 
 
 def test_the_locked_prefix_ends_at_the_first_unconstrained_column():
-    store = Store()
-    store.execute("CREATE TABLE lines (a BIGINT, b INT, c INT, PRIMARY KEY (a, b, c)) SHARD BY (c)")
+    store = Schema("CREATE TABLE lines (a BIGINT, b INT, c INT, PRIMARY KEY (a, b, c)) SHARD BY (c)", shards=3)
     assert locks(store, "SELECT * FROM lines WHERE a = 7 AND c = 5") == {shard(5): [("IS", b""), ("S", key(7))]}
 
 
@@ -122,8 +118,7 @@ def test_anything_else_locks_the_table_on_every_shard(ledger, where):
 
 
 def test_an_update_of_key_columns_locks_the_common_prefix_of_the_old_and_new_key():
-    store = Store()
-    store.execute("CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT, PRIMARY KEY (a, b, c))")
+    store = Schema("CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT, PRIMARY KEY (a, b, c))", shards=3)
     where = "WHERE a = 7 AND b = 5 AND c = 'x'"
     (found,) = locks(store, f"UPDATE lines SET c = 'y', d = 2 {where}").values()
     assert found == [("IX", b""), ("IX", key(7)), ("SIX", key(7, 5))]
@@ -153,14 +148,16 @@ def test_too_many_key_combinations_escalate_to_a_coarser_lock(ledger):
     assert {mode for modes in found.values() for mode, _ in modes} == {"IX", "SIX"}
 
 
-def test_a_null_key_finds_nothing_and_locks_no_key(ledger):
+def test_a_null_key_finds_nothing_and_locks_no_key(ledger, store):
     assert locks(ledger, "SELECT * FROM ledger WHERE account = $1 AND number = 1", [None]) == {1: [("IS", b"")]}
-    assert ledger.execute("DELETE FROM ledger WHERE account = $1 AND number = 1", [None]).row_count == 0
+    store.execute(LEDGER)
+    assert store.execute("DELETE FROM ledger WHERE account = $1 AND number = 1", [None]).row_count == 0
 
 
-def test_an_insert_routes_each_row_to_its_shard_and_returns_rows_in_order(ledger):
+def test_an_insert_routes_each_row_to_its_shard_and_returns_rows_in_order(ledger, store):
     sql = "INSERT INTO ledger VALUES " + ", ".join(f"({n}, {n + 1}, 'n{n}')" for n in range(8)) + " RETURNING account"
-    assert ledger.execute(sql).rows == [[n] for n in range(8)]
+    store.execute(LEDGER)
+    assert store.execute(sql).rows == [[n] for n in range(8)]
     parts = bound(ledger, sql.replace("ledger VALUES", "ledger (account, number, note) VALUES")).fragments
     for number, part in parts.items():
         accounts = part.params[0::3]
@@ -172,35 +169,34 @@ def test_an_insert_routes_each_row_to_its_shard_and_returns_rows_in_order(ledger
         assert part.point
 
 
-def test_a_statement_on_one_shard_checks_its_row_count_there(ledger):
-    one = plan("DELETE FROM ledger WHERE account = 1 AND number = 1", ledger).bind(0, [], 3, 1)
+def test_a_statement_on_one_shard_checks_its_row_count_there(ledger, store):
+    one = Binder(ledger.plan("DELETE FROM ledger WHERE account = 1 AND number = 1")).bind(0, [], 3, 1)
     assert (one.expect_rows, [part.expect_rows for part in one.fragments.values()]) == (1, [1])
-    many = plan("DELETE FROM ledger", ledger).bind(0, [], 3, 1)
+    many = Binder(ledger.plan("DELETE FROM ledger")).bind(0, [], 3, 1)
     assert (many.expect_rows, [part.expect_rows for part in many.fragments.values()]) == (1, [-1, -1, -1])
-    with pytest.raises(ExpectationFailed):
-        ledger.execute("DELETE FROM ledger", expect_rows=1)
+    store.execute(LEDGER)
+    for sql in ("DELETE FROM ledger", "DELETE FROM ledger USING ledger AS other"):
+        with pytest.raises(ExpectationFailed):
+            store.client.execute(sql, expect_rows=1)
 
 
 def test_creating_a_table_reaches_the_catalog_and_every_shard(ledger):
-    made = bound(ledger, "CREATE TABLE more (a INT PRIMARY KEY)")
-    assert sorted(made.fragments) == [0, 1, 2, 3]
-    catalog = made.fragments[0]
-    assert [(lock.table, lock.key, lock.mode) for lock in catalog.locks] == [(1, b"", "X")]
-    assert catalog.tables == [(1, 1)]
-    for number in (1, 2, 3):
-        part = made.fragments[number]
-        assert isinstance(part.ddl, CreateTable)
-        assert (part.ddl.table.id, part.ddl.version, part.sql) == (3, ledger.version + 1, "")
-        assert [(lock.table, lock.mode) for lock in part.locks] == [(3, "X")]
+    parts = ledger.plan_change("CREATE TABLE more (a INT PRIMARY KEY)").commit.parts
+    assert sorted(parts) == ["s0", "s1", "s2", "s3"]
+    assert (1, b"", "X") in [(lock.table, lock.key, lock.mode) for part in parts.pop("s0") for lock in part.locks]
+    for (part,) in parts.values():
+        assert {entry.name for entry in part.ddl.put} == {"more", "more_pkey"}
+        assert {(lock.table, lock.mode) for lock in part.locks} == {(entry.id, "X") for entry in part.ddl.put}
 
 
 def test_a_select_without_table_asks_one_shard_and_locks_nothing(ledger):
     assert locks(ledger, "SELECT 1 + 1") == {1: []}
 
 
-def test_the_catalog_is_read_on_the_system_shard(ledger):
+def test_the_catalog_is_read_on_the_system_shard(ledger, store):
     assert locks(ledger, "SELECT name FROM txstore_tables") == {0: [("S", b"")]}
-    assert ledger.execute("SELECT name, id FROM txstore_tables").rows == [["ledger", 2]]
+    store.execute(LEDGER)
+    assert ["ledger"] in store.execute("SELECT name FROM txstore_tables").rows
 
 
 @pytest.mark.parametrize(
@@ -211,21 +207,28 @@ def test_the_catalog_is_read_on_the_system_shard(ledger):
         "SELECT DISTINCT note FROM ledger WHERE number = $1 AND account = $2 ORDER BY note LIMIT 1",
     ],
 )
-def test_snapshot_look_ups_by_key_search_both_tables_by_their_keys(ledger, sql):
+def test_snapshot_look_ups_by_key_search_both_tables_by_their_keys(sql):
+    ledger = Schema(LEDGER)
     (part,) = bound(ledger, sql, [1, 2]).fragments.values()
-    database: apsw.Connection = ledger.databases[1].db
-    steps = [row[3] for row in database.execute("EXPLAIN QUERY PLAN " + part.snapshot_sql, (*part.params, 9))]
-    tables = [step for step in steps if "t2_1" in step]
+    ledger.engine._tables.lay_out([ledger.table("ledger").id])
+    found = ledger.engine._main.db.execute("EXPLAIN QUERY PLAN " + part.snapshot_sql, (*part.params, 9))
+    tables = [step for *_, step in found if ledger.table("ledger").physical in step]
     assert len(tables) == 2
     assert all(step.startswith("SEARCH") and "number=? AND account=?" in step for step in tables)
 
 
-def test_the_cache_plans_once_per_text_and_catalog_version(ledger):
-    cache = PlanCache(size=2)
-    first = cache.get("SELECT 1", ledger)
-    assert cache.get("SELECT 1", ledger) is first
-    ledger.execute("CREATE TABLE more (a INT PRIMARY KEY)")
-    assert cache.get("SELECT 1", ledger) is not first
-    cache.get("SELECT 2", ledger)
-    cache.get("SELECT 3", ledger)
-    assert cache.get("SELECT 2", ledger) is cache.get("SELECT 2", ledger)
+def test_the_cache_keeps_a_few_plans_until_their_tables_change():
+    schema, cache = Schema(LEDGER), PlanCache(size=2)
+
+    def kept(sql):
+        catalog = SimpleNamespace(version=schema.engine.catalog_version, table=schema.engine.table_named)
+        return cache.get((sql, 0, False), catalog)
+
+    for sql in ("SELECT 1", "SELECT 2", "TABLE ledger"):
+        cache.put((sql, 0, False), Binder(schema.plan(sql)), 1)
+    assert not kept("SELECT 1")
+    schema.change("CREATE TABLE more (a INT PRIMARY KEY)")
+    assert kept("TABLE ledger")
+    schema.change("CREATE INDEX ON ledger (note)")
+    assert not kept("TABLE ledger")
+    assert kept("SELECT 2")

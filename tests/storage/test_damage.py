@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-import apsw
 import pytest
 
 from nodes.errors import StoreDamaged
-from nodes.storage import sqlite_connection, sqlite_store
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_decisions import SqliteDecisions
-from nodes.storage.sqlite_store import FORMAT, WITHOUT_CHECKSUMS
 from nodes.storage.sqlite_view import StoreView
-from tests.storage.bank import ACCOUNTS, apply, commits, opened, reads, rows_now, writes
+from tests.storage.bank import apply, commits, opened, reads, rows_now, writes
 
 HEADER_BYTES, PAGE_BYTES = 100, 4_096
 MARK = "a note that is easy to find"
@@ -127,25 +124,3 @@ def test_a_copy_has_checksums_of_its_own_whatever_was_in_the_write_ahead_log(tmp
     flip(tmp_path / "s1.2.db")
     with pytest.raises(StoreDamaged):
         copied(tmp_path / "s1.2.db")
-
-
-def test_a_store_without_checksums_gets_them_when_it_is_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = tmp_path / "s1.1.db"
-    with monkeypatch.context() as before:
-        before.setattr(sqlite_connection, "keep_checksums", lambda db: None)
-        before.setattr(sqlite_store, "demand_checksums", lambda db: None)
-        before.setattr(sqlite_store, "FORMAT", WITHOUT_CHECKSUMS)
-        make(path)
-    assert path.read_bytes()[20] == 0  # bytes that SQLite leaves free at the end of each page
-    engine = SqliteEngine(path)
-    assert engine.table(ACCOUNTS.id) == ACCOUNTS
-    assert engine.read(READ, 25).rows == [[MARK]]
-    engine.close()
-    connection = apsw.Connection(str(path))
-    assert list(connection.execute("SELECT format FROM engine_state")) == [(FORMAT,)]
-    connection.close()
-    flip(path)
-    engine = SqliteEngine(path)
-    with pytest.raises(StoreDamaged):
-        engine.read(READ, 25)
-    engine.close()

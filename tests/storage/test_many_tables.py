@@ -142,6 +142,18 @@ def test_dropped_tables_are_removed_with_or_without_rows(engine: SqliteEngine) -
     assert engine.table_named(f"notes{FIRST}") is None
 
 
+def test_dropped_tables_are_removed_a_few_at_a_time(engine: SqliteEngine) -> None:
+    for table in range(FIRST, FIRST + sqlite_tables.REMOVED_AT_ONCE + 1):
+        commits(engine, 500 + table, add(table, 1))
+        define(engine, DropTable(table, 600 + table), 600 + table)
+    engine.begin()
+    engine.set_marks(Marks(horizon=900))
+    engine.commit()
+    assert engine.forget(100)
+    assert len(engine.dropped_since(550)) == 1
+    assert not engine.forget(100)
+
+
 def test_layouts_survive_a_restart(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path / "s1.db")
     for id in (FIRST, FIRST + 1):

@@ -11,7 +11,7 @@ import pytest
 
 from nodes.core.engine import Marks
 from nodes.errors import ReplicaStopped, SnapshotTooOld
-from nodes.sql.schema import AddColumns, CheckDef, ColumnDef, CreateTable, Ddl, DropTable, Fragment, TableDef
+from nodes.sql.schema import AddColumns, CheckDef, ColumnDef, CreateTable, Ddl, DropTable, Fragment, Image, TableDef
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_view import StoreView
@@ -162,6 +162,15 @@ def test_a_constraint_added_with_a_column_applies_to_later_writes(engine: Sqlite
     error = engine.evaluate([writes("UPDATE t2_1 SET credit = 3000000000 WHERE id = 1")]).error
     assert error is not None
     assert error.sqlstate in ("22003", "23514")
+
+
+def test_an_evaluation_builds_on_images_of_a_table_that_has_no_rows_here_yet() -> None:
+    """A helper process has evaluated the transaction's first step."""
+    engine = opened(SqliteEngine(None))
+    step = Fragment(0, "", [], [], [], writes=False, point=True)
+    found = engine.evaluate([step], [Image(ACCOUNTS.id, None, 0, [1, 5, None])])
+    assert (found.error, found.images) == (None, [Image(ACCOUNTS.id, None, 0, [1, 5, None])])
+    engine.close()
 
 
 def test_a_rolled_back_definition_leaves_nothing(engine: SqliteEngine) -> None:

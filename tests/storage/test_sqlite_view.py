@@ -10,13 +10,12 @@ import pytest
 
 from nodes.core.engine import Evaluation
 from nodes.errors import StoreError
-from nodes.sql.ddl import SYSTEM_TABLE, DdlPlan
-from nodes.sql.plan import plan
-from nodes.sql.schema import CreateTable, Fragment, Image, TableDef
+from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Fragment, Image
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_view import StoreView
+from tests.mirror import Schema
 from tests.sim.schemas import Author, draw_table
-from tests.storage.bank import apply, opened, reads, rows_at, writes
+from tests.storage.bank import ROWS_AT, apply, opened, reads, rows_at, writes
 
 TABLES = 25
 TRANSACTIONS = 25
@@ -26,26 +25,15 @@ class Beside:
     """Combines an engine, a view of its file, and a generator of statements for one random table."""
 
     def __init__(self, rng: random.Random, path: Path) -> None:
-        self.version = 1
         table = draw_table(rng, "drawn", 1)
-        made = plan(table.sql, self)
-        assert isinstance(made, DdlPlan)
-        assert isinstance(made.ddl, CreateTable)
-        self.definition, self.version = made.ddl.table, made.ddl.version
+        self.schema = Schema(table.sql)
         self.author = Author(rng, [table])
-        self.engine = SqliteEngine(path)
-        self.engine.begin()
-        self.engine.define(made.ddl, 1)
-        self.engine.advance(1, 1)
-        self.engine.commit()
+        self.engine = self.schema.define_in(SqliteEngine(path))
         self.view = StoreView(path)
         self.ts = 1
 
-    def table(self, name: str) -> TableDef | None:
-        return self.definition if name == "drawn" and self.version > 1 else None
-
     def fragments(self, statements: Sequence[str]) -> list[Fragment]:
-        return [plan(sql, self).bind(number, [], 1).fragments[1] for number, sql in enumerate(statements)]
+        return [self.schema.bind(sql, number=number).fragments[1] for number, sql in enumerate(statements)]
 
     def both(self, fragments: list[Fragment], earlier: list[Image]) -> Evaluation:
         here, there = self.engine.evaluate(fragments, earlier), self.view.evaluate(fragments, earlier)
@@ -104,15 +92,14 @@ def compare_snapshots(beside: Beside, fragments: list[Fragment]) -> None:
 
 
 def test_the_view_tries_a_definition_on_a_table_without_rows(tmp_path: Path) -> None:
-    """The catalog's shard changes a row and tries the definition in one fragment."""
+    """The catalog's shard tries the definition and changes its own rows in one evaluation."""
     beside = Beside(random.Random(1), tmp_path / "s0.db")
     beside.engine.begin()
     beside.engine.define(CreateTable(SYSTEM_TABLE), 2)
     beside.engine.advance(2, 1)
     beside.engine.commit()
-    widening = plan("ALTER TABLE drawn ADD COLUMN more INT", beside).bind(0, [], 1).fragments[0]
-    widening.expect_rows = 0  # the catalog has no row for this table here
-    assert beside.both([widening], []).error is None
+    found = beside.both(beside.schema.plan_change("ALTER TABLE drawn ADD COLUMN more INT").commit.catalog, [])
+    assert (found.error, len(found.images)) == (None, 1)
     beside.close()
 
 
@@ -140,5 +127,29 @@ def test_the_view_sees_later_commits_of_the_store(tmp_path: Path) -> None:
         apply(engine, found.images, engine.applied * 10 + 10)
     assert view.read(reads("", snapshot_sql="SELECT sum(balance) FROM t2_1 WHERE _ts <= ?1"), 99).rows == [[1200]]
     assert rows_at(engine, 10) == [[1, 100, None], [2, 200, None]]
+    view.close()
+    engine.close()
+
+
+def test_a_search_with_a_limit_stops_early_although_the_table_has_earlier_images(tmp_path: Path) -> None:
+    engine = opened(SqliteEngine(tmp_path / "s1.db"), *[(account, 1) for account in range(20_000)])
+    view, hundreds_of_steps = StoreView(tmp_path / "s1.db"), []
+    earlier = engine.evaluate([writes("DELETE FROM t2_1 WHERE id < 400 AND id % 2")]).images
+    view._connection.db.set_progress_handler(lambda: bool(hundreds_of_steps.append(1)), 100)
+    page = reads("SELECT max(id), sum(balance) FROM (SELECT * FROM t2_1 WHERE id > ?1 ORDER BY id LIMIT 500)", 0)
+    assert view.evaluate([page], earlier).rows[0].rows == [[700, 500]]
+    assert len(hundreds_of_steps) < 500
+    view.close()
+    engine.close()
+
+
+def test_the_view_hides_spills_from_snapshots_only(tmp_path: Path) -> None:
+    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    view, asked = StoreView(tmp_path / "s1.db"), reads("SELECT balance FROM t2_1", snapshot_sql=ROWS_AT)
+    assert view.read(asked, 30).rows == [[1, 100, None]]
+    engine.begin()
+    engine.spill(b"txn", 1, [Image(2, [1], 10, [1, 5, None])], 20)
+    engine.commit()
+    assert (view.read(asked, 30).rows, view.evaluate([asked]).rows[0].rows) == ([[1, 100, None]], [[5]])
     view.close()
     engine.close()

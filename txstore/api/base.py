@@ -5,7 +5,8 @@
         def post(self, request: Request, id: TransactionId, body: Savepoint) -> Open: ...
 
 `body` and `query` are subclasses of `fields.Input`, `key` is the header Idempotency-Key, and every other argument is a
-part of the path. The method returns a msgspec Struct (status 200), a `fields.Created` (201) or None (204).
+part of the path. The method returns a msgspec Struct (status 200), a `fields.Created` (201) or None (204). A body or a
+reply that is not JSON is a `fields.File`.
 
 *Invariant*: no part of a request is ignored. A query parameter or a key that the method does not take is refused.
 """
@@ -16,13 +17,14 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, get_type_hints
 
+from django.http import HttpResponse
 from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from nodes.errors import BadRequest
 from txstore.api import throttles, validation
-from txstore.api.fields import Created, Input
+from txstore.api.fields import Created, File, Input
 from txstore.api.permissions import DEFAULT_NEEDS, Needs
 
 Method = Callable[..., Any]
@@ -62,7 +64,9 @@ class Endpoint(NamedTuple):
             found["query"] = validation.read_query(request.query_params, self.query)
         elif meta.get("QUERY_STRING"):
             validation.read_query(request.query_params, Input)
-        if self.body:
+        if self.body and issubclass(self.body, File):
+            found["body"] = validation.read_file(request, self.body)
+        elif self.body:
             found["body"] = validation.read_body(request.data, self.body)
         return found | {name: validation.read_path(value, self.path[name], name) for name, value in path.items()}
 
@@ -88,8 +92,10 @@ def endpoint(
         )
 
         @functools.wraps(method)
-        def serve(view: StoreView, request: Request, **path: Any) -> Response:
+        def serve(view: StoreView, request: Request, **path: Any) -> HttpResponse:
             reply = method(view, request, **described.arguments(request, path))
+            if isinstance(reply, File):
+                return HttpResponse(reply.data, reply.media_type, headers=reply.headers)
             if isinstance(reply, Created):
                 return Response(reply, status=201, headers={"Location": f"{request.path}/{reply.id}"})
             return Response(reply, status=204 if reply is None else 200)

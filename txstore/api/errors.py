@@ -57,7 +57,7 @@ TABLE = {
     "snapshot_too_old": Row(409, "The snapshot is too old"),
     "too_large": Row(413, "Too large"),
     "key_reused": Row(422, "The key belongs to another request"),
-    "unsupported_media_type": Row(415, "The body must be application/json"),
+    "unsupported_media_type": Row(415, "The body has the wrong Content-Type"),
     "too_many_requests": Row(429, "Too many requests; nothing happened"),
     "internal": Row(500, "The server failed"),
     "results_lost": Row(500, "Committed, but the answer was lost"),
@@ -103,6 +103,11 @@ class Problem(Struct, omit_defaults=True, forbid_unknown_fields=True):
     transaction: str = ""
     statement: Annotated[Count, about("The statement at fault, counted from 0.")] = -1
     database: Annotated[str | UnsetType, about("The registered database at fault.")] = UNSET
+    position: Annotated[int | UnsetType, about("The character of the statement at fault, counted from 1.")] = UNSET
+    more: Annotated[str | UnsetType, about("PostgreSQL's DETAIL.")] = UNSET
+    hint: Annotated[str | UnsetType, about("PostgreSQL's HINT.")] = UNSET
+    constraint: Annotated[str | UnsetType, about("The constraint that was violated.")] = UNSET
+    line: Annotated[int | UnsetType, about("The line of the file at fault, counted from 1.")] = UNSET
     known_since: KnownSince = ""
     age: Annotated[Age, about("Begin the retry with this age, so that it keeps its priority.")] = ""
     conflict: Conflict | UnsetType = UNSET
@@ -119,7 +124,7 @@ def problem(info: ErrorInfo) -> dict[str, Any]:
         **TABLE[code]._asdict(),
         detail=info.message,
         code=code,
-        database=more.get("database", UNSET),
+        **{name: more.get(name, UNSET) for name in ("database", "position", "hint", "more", "constraint", "line")},
         known_since=time_of(more["known_since"]) if "known_since" in more else "",
         age=more.get("age", ""),
         conflict=copied(lost, Conflict, key=[untyped_to_json(value) for value in lost.key]) if lost else UNSET,

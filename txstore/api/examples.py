@@ -28,6 +28,7 @@ _RUN = [
     {"sql": "UPDATE accounts SET balance = balance + 1 WHERE id = $1", "params": [1]},
 ]
 STATEMENTS = {"read and write": {"statements": _RUN, "timeout_ms": 10_000}}
+QUERIES = {"the first page": {"sql": "SELECT id, balance FROM accounts ORDER BY id", "page_rows": 1_000}}
 SAVEPOINTS = {"a name": {"name": "before_the_fees"}}
 TOKENS = {"for an hour": {"lifetime_s": 3_600}}
 

@@ -44,7 +44,10 @@ NodeNumber = Annotated[int, Meta(ge=1, le=ids.MAX_NODE)]
 ShardName = Annotated[str, matching("s[0-9]{1,3}", "the name of a shard")]
 Age = Annotated[str, matching("[0-9a-f]{64}", "the age from an error: 64 hexadecimal digits")]
 KnownSince = Annotated[Time, about("The answer holds for requests that were first sent after this time.")]
-Value = Annotated[Any, Meta(description=VALUES, extra_json_schema={"type": ["string", "number", "boolean", "null"]})]
+Value = Annotated[
+    Any,
+    Meta(description=VALUES, extra_json_schema={"type": ["string", "number", "boolean", "null", "array", "object"]}),
+]
 
 
 class Input(Struct, forbid_unknown_fields=True):
@@ -63,6 +66,17 @@ class Timeout(Input):
 
 class Created(Struct):
     """A reply with status 201. Its `Location` is the request's path, followed by the reply's field `id`."""
+
+
+class File(Struct):
+    """A body or a reply that is not JSON, but one of the `media_types`. A reply may have the `described_headers`."""
+
+    media_types: ClassVar[tuple[str, ...]] = ()
+    described_headers: ClassVar[dict[str, str]] = {}
+
+    media_type: str
+    data: bytes
+    headers: dict[str, str] = {}
 
 
 class PageQuery(Input):

@@ -15,13 +15,14 @@ from drf_spectacular.openapi import AutoSchema
 from txstore.api import errors
 from txstore.api.base import Endpoint
 from txstore.api.examples import PROBLEMS
-from txstore.api.fields import Created
+from txstore.api.fields import Created, File
 from txstore.once import once
 
 Schema = dict[str, Any]
 
 JSON, REF = "application/json", "#/components/schemas/{name}"
 COMMON_ERRORS = (400, 401, 403, 429, 500, 503)
+TEXT = {"type": "string"}
 ADDRESS = {"schema": {"type": "string", "format": "uri-reference"}}
 RETRY_AFTER = {"Retry-After": {"schema": {"type": "integer", "minimum": 1}, "required": True}}
 HEADERS: dict[int, Schema] = {
@@ -82,8 +83,10 @@ def _operation(described: Endpoint) -> Schema:
     replies = dict(_reply(kind, described.summary) for kind in get_args(described.reply) or [described.reply])
     failures = {*COMMON_ERRORS, *described.errors, *([404] if described.path else [])}
     found = {"operationId": described.name, "summary": described.summary, "parameters": _parameters(described)}
-    if described.body:
-        failures |= {413, 415}
+    failures |= {413, 415} if described.body else set()
+    if described.body and issubclass(described.body, File):
+        found["requestBody"] = {"content": _files(described.body), "required": True}
+    elif described.body:
         examples = {
             title.replace(" ", "-"): {"summary": title, "value": body} for title, body in described.examples.items()
         }
@@ -108,6 +111,9 @@ def _parameters(described: Endpoint) -> list[Schema]:
 def _reply(kind: type, summary: str) -> tuple[str, Schema]:
     if kind is NoneType:
         return "204", {"description": summary}
+    if issubclass(kind, File):
+        headers = {name: {"description": words, "schema": TEXT} for name, words in kind.described_headers.items()}
+        return "200", {"description": summary, "content": _files(kind), "headers": headers}
     status = 201 if issubclass(kind, Created) else 200
     links = {
         operation: {"operationId": operation, "parameters": {at.rpartition("/")[2]: f"$response.body#{at}"}}
@@ -115,6 +121,10 @@ def _reply(kind: type, summary: str) -> tuple[str, Schema]:
     }
     content = {JSON: {"schema": _schema(kind)}}
     return str(status), {"description": summary, "content": content, "headers": HEADERS.get(status, {}), "links": links}
+
+
+def _files(kind: type[File]) -> Schema:
+    return {media_type: {"schema": {**TEXT, "format": "binary"}} for media_type in kind.media_types}
 
 
 def _error(status: int) -> Schema:

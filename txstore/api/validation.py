@@ -11,7 +11,9 @@ import math
 import re
 import threading
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import nullcontext
+from decimal import Decimal
 from typing import Any, NoReturn
 
 import msgspec
@@ -19,6 +21,7 @@ from django.conf import settings
 from django.http import QueryDict, UnreadablePostError
 from django.utils.http import parse_header_parameters
 from msgspec import inspect
+from rest_framework.exceptions import UnsupportedMediaType
 from rest_framework.negotiation import BaseContentNegotiation
 from rest_framework.parsers import BaseParser
 from rest_framework.renderers import BaseRenderer
@@ -29,6 +32,7 @@ from nodes.errors import BadRequest, NotFound, TooLarge
 from txstore.once import once
 
 LARGE_BODY_BYTES = 64 << 10
+EXACT_DIGITS = 15  # a double keeps this many decimal digits
 INVALID = (msgspec.ValidationError, UnicodeError)
 SURROGATE = re.compile(r"[\ud800-\udfff]")
 KINDS = {
@@ -47,26 +51,31 @@ _fields = once(lambda kind: {field.encode_name: field for field in msgspec.struc
 
 
 class StrictJSONParser(BaseParser):
-    """Refuses large bodies, invalid UTF-8, duplicate keys, NaN, infinities, huge numbers and deep nesting."""
+    """Refuses large bodies, invalid UTF-8, duplicate keys, NaN, infinities, inexact numbers and deep nesting."""
 
     media_type = "application/json"
 
     def parse(self, stream: Any, media_type: str | None = None, parser_context: Any = None) -> Any:
-        length = int(stream.META.get("CONTENT_LENGTH") or 0)
-        if length > settings.MAX_BODY_BYTES:
-            raise TooLarge(f"The body has {length} bytes; the limit is {settings.MAX_BODY_BYTES}.")
+        body = _body_of(stream)
         try:
-            body = stream.read()
             with _large_bodies if len(body) > LARGE_BODY_BYTES else nullcontext():
                 return _decoder.decode(body.decode())
-        except UnreadablePostError as error:
-            raise BadRequest("The body ended too early.") from error
         except UnicodeDecodeError as error:
             raise BadRequest("The body is not UTF-8.") from error
         except RecursionError as error:
             raise BadRequest("The body is nested too deeply.") from error
         except ValueError as error:
             raise BadRequest(f"The body is not JSON: {error}.") from error
+
+
+def _body_of(stream: Any) -> bytes:
+    length = int(stream.META.get("CONTENT_LENGTH") or 0)
+    if length > settings.MAX_BODY_BYTES:
+        raise TooLarge(f"The body has {length} bytes; the limit is {settings.MAX_BODY_BYTES}.")
+    try:
+        return stream.read()
+    except UnreadablePostError as error:
+        raise BadRequest("The body ended too early.") from error
 
 
 class JSONRenderer(BaseRenderer):
@@ -100,6 +109,14 @@ def read_body(data: Any, kind: Any) -> Any:
     except INVALID as error:
         _explain(data, kind, "The request")
         raise BadRequest(f"The request is not valid: {error}.") from error
+
+
+def read_file(request: Request, kind: Any) -> Any:
+    """Returns the body as the File `kind`, or raises BadRequest, TooLarge or UnsupportedMediaType."""
+    media_type = parse_header_parameters(request.content_type or "")[0]
+    if media_type not in kind.media_types:
+        raise UnsupportedMediaType(media_type, f"The Content-Type must be one of {', '.join(kind.media_types)}.")
+    return kind(media_type, b"" if request.stream is None else _body_of(request.stream))
 
 
 def read_query(query: QueryDict, kind: Any) -> Any:
@@ -201,7 +218,14 @@ def _float(text: str) -> float:
     number = float(text)
     if math.isinf(number):
         raise BadRequest(f"The number {text[:40]} is out of range.", sqlstate="22003")
+    if len(text) > EXACT_DIGITS and number and Decimal(text) not in _printed(number):
+        raise BadRequest(f"The number {text[:40]} has too many digits; send a NUMERIC as a string.", sqlstate="22003")
     return number
+
+
+def _printed(number: float) -> Iterator[Decimal]:
+    """Yields the values that programs print for this double."""
+    return (Decimal(format(number, form)) for form in ("", ".16g", ".17g"))
 
 
 def _integer(text: str) -> int:

@@ -2,101 +2,108 @@
 
 from __future__ import annotations
 
+import argparse
 import os
+import sys
+import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from uuid import uuid4
 
 from docs.examples.home import addresses_and_secret
-from docs.examples.shop.orders import CannotOrder, create_tables, find_order, place_order
-from docs.examples.shop.returns import CannotTakeBack, take_back
+from docs.examples.shop import tables
+from docs.examples.shop.orders import Refused, order_page, place_order, register, revenue_per_day
+from docs.examples.shop.returns import take_back
 from nodes.client import Cluster
 
-ANN, BOB = 1, 2
-TEAPOT, CUP = 1, 2
+NEW_YEAR = datetime(2025, 1, 1, tzinfo=UTC)
+PRODUCTS = [{"name": "teapot", "price": "24.90", "stock": 2}, {"name": "cup", "price": "3.95", "stock": 20}]
 
 
-def open_shop(cluster: Cluster) -> None:
-    for table in ("orders", "lines", "payments", "products", "customers"):
-        cluster.execute(f"DROP TABLE IF EXISTS shop_{table}")
-    create_tables(cluster)
-    cluster.execute(
-        "INSERT INTO shop_products (id, name, price, stock) VALUES (1, 'teapot', 2500, 3), (2, 'cup', 400, 20)"
-    )
-    cluster.execute("INSERT INTO shop_customers (id, name, credit) VALUES (1, 'Ann', 10000), (2, 'Bob', 20000)")
-
-
-def show(cluster: Cluster) -> None:
-    teapots, cups = cluster.query("SELECT stock FROM shop_products ORDER BY id")
-    ann, bob = cluster.query("SELECT credit FROM shop_customers ORDER BY id")
-    print(f"  stock: teapots {teapots[0]}, cups {cups[0]}; credit: Ann {ann[0]}, Bob {bob[0]}")
-
-
-def order(cluster: Cluster, id: int, customer: int, lines: dict[int, int]) -> bool:
+@contextmanager
+def told_if_refused() -> Iterator[None]:
     try:
-        placed = place_order(cluster, id, customer, lines)
-    except CannotOrder as error:
-        print(f"order {id}: not placed, {error}")
-        return False
-    print(f"order {placed.id}: placed, {placed.total} paid")
-    return True
+        yield
+    except Refused as refusal:
+        print(f"refused: {refusal}")
 
 
-def give_back(order: int) -> None:
-    try:
-        print(f"order {order}: taken back, {take_back(order)} paid back")
-    except CannotTakeBack as error:
-        print(f"order {order}: not taken back, {error}")
+def show_stock(cluster: Cluster) -> None:
+    rows = cluster.query("SELECT name, stock FROM shop_products ORDER BY name")
+    print("stock:", ", ".join(f"{stock} x {name}" for name, stock in rows))
 
 
-def race(cluster: Cluster) -> None:
-    """Lets both customers order the last teapot at the same moment."""
+def show_order(cluster: Cluster, order: int) -> None:
+    page = order_page(cluster, order)
+    assert page is not None, "the order was placed"
+    print(f"order of {page.customer} <{page.email}>, {page.total} in all")
+    for line in page.lines:
+        print(f"  {line.pieces} x {line.product} at {line.price}")
+
+
+def race(cluster: Cluster, customers: list[int]) -> None:
+    """Lets the customers order the last teapot at the same moment."""
 
     def buy(customer: int) -> bool:
         try:
-            return bool(place_order(cluster, 100 + customer, customer, {TEAPOT: 1}))
-        except CannotOrder:
+            return bool(place_order(cluster, uuid4(), customer, {"teapot": 1}))
+        except Refused:
             return False
 
-    with ThreadPoolExecutor(2) as threads:
-        got = list(threads.map(buy, (ANN, BOB)))
-    print(f"two customers wanted the last teapot, and {got.count(True)} got it")
+    with ThreadPoolExecutor(len(customers)) as threads:
+        print(f"two customers wanted the last teapot, and {sum(threads.map(buy, customers))} got it")
 
 
-def books_agree(cluster: Cluster) -> bool:
-    """Checks on one snapshot that payments and orders match the spent credit and the missing stock."""
-    orders, payments, credit, stock, pieces = (
-        int(result.rows[0][0])  # PostgreSQL's sum of a BIGINT is a NUMERIC, which comes as text
-        for result in cluster.execute_many(
-            [
-                ("SELECT SUM(total) FROM shop_orders", []),
-                ("SELECT SUM(amount) FROM shop_payments", []),
-                ("SELECT SUM(credit) FROM shop_customers", []),
-                ("SELECT SUM(stock) FROM shop_products", []),
-                ("SELECT SUM(pieces) FROM shop_lines", []),
-            ]
-        ).results
+def sell(cluster: Cluster) -> None:
+    ann, bob = register(cluster, "ann@example.com", "Ann"), register(cluster, "bob@example.com", "Bob")
+    with told_if_refused():
+        register(cluster, "Ann@Example.com", "Another Ann")
+    cart = uuid4()
+    order = place_order(cluster, cart, ann, {"teapot": 1, "cup": 4})
+    show_order(cluster, order)
+    print(f"the same cart again gives the same order: {place_order(cluster, cart, ann, {'cup': 4}) == order}")
+    for customer, pieces in ((bob, {"cup": 2, "teapot": 3}), (0, {"cup": 1})):
+        with told_if_refused():
+            place_order(cluster, uuid4(), customer, pieces)
+    show_stock(cluster)
+    race(cluster, [ann, bob])
+    print(f"Ann returns her order, and gets {take_back(order)} back")
+    try:
+        take_back(order)
+    except Refused:
+        print("she cannot return it twice")
+    show_stock(cluster)
+
+
+def report(cluster: Cluster, payments: int, is_timed: bool) -> None:
+    """Loads the payments of 2025 from the till, and sums all payments by day."""
+    till = (
+        {"amount": Decimal(n % 9_000 + 99) / 100, "paid_at": NEW_YEAR + timedelta(n % 365)} for n in range(payments)
     )
-    return orders == payments == 30_000 - credit and pieces == 23 - stock
+    cluster.load("shop_payments", till, timeout=60)
+    begun = time.monotonic()
+    days = revenue_per_day(cluster)
+    if is_timed:
+        print(f"the query over {payments:,} payments took {time.monotonic() - begun:.2f} s", file=sys.stderr)
+    for day in list(days)[:2]:
+        print(f"revenue of {day}: {days[day]}")
+    print(f"revenue of this morning: {sum(amount for day, amount in days.items() if day.year > NEW_YEAR.year)}")
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--payments", type=int, help="load this many old payments instead of 2,000, and time their sum")
+    payments = parser.parse_args().payments
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")  # as manage.py does
     addresses, secret = addresses_and_secret()
     with Cluster.connect(addresses, secret=secret) as cluster:
-        open_shop(cluster)
-        show(cluster)
-        order(cluster, 1, ANN, {TEAPOT: 1, CUP: 4})
-        show(cluster)
-        print("the same order again, as after a lost answer:")
-        order(cluster, 1, ANN, {TEAPOT: 1, CUP: 4})
-        order(cluster, 2, BOB, {CUP: 2, TEAPOT: 3})
-        order(cluster, 3, ANN, {TEAPOT: 1, CUP: 14})
-        order(cluster, 4, BOB, {TEAPOT: 1})
-        show(cluster)
-        race(cluster)
-        give_back(1)
-        give_back(1)
-        print(f"order 2 was never placed: {find_order(cluster, 2)}")
-        print(f"books agree: {books_agree(cluster)}")
+        tables.create_anew(cluster)
+        cluster.load("shop_products", PRODUCTS)
+        sell(cluster)
+        report(cluster, payments or 2_000, is_timed=bool(payments))
 
 
 if __name__ == "__main__":

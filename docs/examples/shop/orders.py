@@ -1,110 +1,97 @@
-"""Places the orders of a shop. Stock, order and payment change together or not at all.
+"""Registers customers, places orders and shows them. Stock, order and payment change together or not at all.
 
-This is a typical Django service module: views call these functions instead of using the tables. Amounts are in cents.
+This is a typical Django service module: views call these functions instead of using the tables.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from uuid import UUID
 
-from nodes.client import Cluster
-from nodes.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown
+from nodes.client import Cluster, Transaction
+from nodes.errors import ConstraintViolation
 
-TABLES = (
-    "shop_products (id INT PRIMARY KEY, name TEXT NOT NULL, price BIGINT NOT NULL, stock INT NOT NULL,"
-    " CHECK (stock >= 0))",
-    "shop_customers (id INT PRIMARY KEY, name TEXT NOT NULL, credit BIGINT NOT NULL, CHECK (credit >= 0))",
-    "shop_orders (id BIGINT PRIMARY KEY, customer INT NOT NULL, total BIGINT NOT NULL)",
-    # Sharding by order keeps the lines of one order on one shard.
-    "shop_lines (order_id BIGINT, product INT, pieces INT NOT NULL, price BIGINT NOT NULL,"
-    " PRIMARY KEY (order_id, product)) SHARD BY (order_id)",
-    "shop_payments (order_id BIGINT PRIMARY KEY, customer INT NOT NULL, amount BIGINT NOT NULL)",
-)
+ORDER_PAGE = """
+    SELECT c.name, c.email, p.name, l.pieces, l.price
+    FROM shop_orders AS o
+        JOIN shop_customers AS c ON c.id = o.customer_id
+        JOIN shop_lines AS l ON l.order_id = o.id
+        JOIN shop_products AS p ON p.id = l.product_id
+    WHERE o.id = $1
+    ORDER BY p.name"""
+REVENUE = "SELECT paid_at::date AS day, sum(amount) FROM shop_payments GROUP BY day ORDER BY day"
 
 
-class CannotOrder(Exception):
-    """The order was not placed, and nothing changed."""
+class Refused(Exception):
+    """The shop says no, and nothing has changed."""
 
 
 @dataclass(frozen=True)
-class Order:
-    """`lines` maps each product to its number of pieces, and `total` is in cents."""
-
-    id: int
-    customer: int
-    lines: dict[int, int]
-    total: int
+class Line:
+    product: str
+    pieces: int
+    price: Decimal
 
 
-def create_tables(cluster: Cluster) -> None:
-    for table in TABLES:
-        cluster.execute(f"CREATE TABLE IF NOT EXISTS {table}")
+@dataclass(frozen=True)
+class OrderPage:
+    customer: str
+    email: str
+    lines: list[Line]
+
+    @property
+    def total(self) -> Decimal:
+        return sum((line.pieces * line.price for line in self.lines), Decimal(0))
 
 
-def place_order(cluster: Cluster, id: int, customer: int, lines: dict[int, int]) -> Order:
-    """Places an order of `lines` (product -> pieces), or raises CannotOrder with the reason.
-
-    It is always safe to retry with the same id. The order is placed only once, with the lines of the first call.
-    """
-    prices = prices_of(cluster, list(lines))
-    total = sum(prices[product] * pieces for product, pieces in lines.items())
-    take = [
-        ("UPDATE shop_products SET stock = stock - $1 WHERE id = $2 AND price = $3 AND stock >= $1",
-         [pieces, product, prices[product]])
-        for product, pieces in lines.items()
-    ]  # fmt: skip
-    pay = ("UPDATE shop_customers SET credit = credit - $1 WHERE id = $2 AND credit >= $1", [total, customer])
-    record = [
-        ("INSERT INTO shop_orders (id, customer, total) VALUES ($1, $2, $3)", [id, customer, total]),
-        ("INSERT INTO shop_payments (order_id, customer, amount) VALUES ($1, $2, $3)", [id, customer, total]),
-        *(("INSERT INTO shop_lines (order_id, product, pieces, price) VALUES ($1, $2, $3, $4)",
-           [id, product, pieces, prices[product]])
-          for product, pieces in lines.items()),
-    ]  # fmt: skip
+def register(cluster: Cluster, email: str, name: str) -> int:
+    """Returns the new customer's id."""
     try:
-        # Unless every statement changes exactly one row, the transaction aborts on all shards.
-        cluster.execute_many([*take, pay, *record], expect_rows=1)
-    except (ExpectationFailed, ConstraintViolation, OutcomeUnknown) as error:
-        # An earlier call may have placed the order, or this one did and its reply was lost.
-        placed = find_order(cluster, id)
-        if placed is not None:
-            return placed
-        if isinstance(error, ExpectationFailed):
-            raise _refusal(cluster, lines, prices, error.info.statement) from error
-        raise
-    return Order(id, customer, lines, total)
+        added = cluster.execute("INSERT INTO shop_customers (email, name) VALUES ($1, $2) RETURNING id", [email, name])
+    except ConstraintViolation as error:
+        if error.info.detail.get("constraint") != "shop_one_account":
+            raise
+        raise Refused(f"{email} already has an account") from error
+    return int(added.rows[0][0])
 
 
-def find_order(cluster: Cluster, id: int) -> Order | None:
-    """Reads the order and its lines on one snapshot."""
-    reply = cluster.execute_many(
-        [
-            ("SELECT customer, total FROM shop_orders WHERE id = $1", [id]),
-            ("SELECT product, pieces FROM shop_lines WHERE order_id = $1 ORDER BY product", [id]),
-        ]
-    )
-    found, lines = (result.rows for result in reply.results)
-    if not found:
-        return None
-    customer, total = found[0]
-    return Order(id, customer, {line[0]: line[1] for line in lines}, total)
+def place_order(cluster: Cluster, cart: UUID, customer: int, pieces: dict[str, int]) -> int:
+    """Orders so many `pieces` of each product, and returns the order's id. A cart becomes an order only once, so it is
+    always safe to call this again."""
+    return cluster.run(_place, cart, customer, pieces)
 
 
-def prices_of(cluster: Cluster, products: list[int]) -> dict[int, int]:
-    """Returns the price of each product. Raises CannotOrder if one does not exist."""
-    reply = cluster.execute_many([("SELECT id, price FROM shop_products WHERE id = $1", [id]) for id in products])
-    prices = {id: price for result in reply.results for id, price in result.rows}
-    if missing := set(products) - set(prices):
-        raise CannotOrder(f"there is no product {min(missing)}")
-    return prices
+def _place(txn: Transaction, cart: UUID, customer: int, pieces: dict[str, int]) -> int:
+    for (earlier,) in txn.query("SELECT id FROM shop_orders WHERE cart = $1", [cart]):
+        return int(earlier)
+    try:
+        insert = "INSERT INTO shop_orders (cart, customer_id) VALUES ($1, $2) RETURNING id"
+        ((order,),) = txn.query(insert, [cart, customer])
+    except ConstraintViolation as error:
+        if error.info.sqlstate != "23503":
+            raise
+        raise Refused(f"there is no customer {customer}") from error
+    total = Decimal(0)
+    for name, count in pieces.items():
+        take = "UPDATE shop_products SET stock = stock - $1 WHERE name = $2 AND stock >= $1 RETURNING id, price"
+        taken = txn.query(take, [count, name])
+        if not taken:
+            raise Refused(f"we do not have {count} x {name}")
+        product, price = taken[0]
+        txn.execute("INSERT INTO shop_lines VALUES ($1, $2, $3, $4)", [order, product, count, price])
+        total += count * Decimal(price)
+    txn.execute("INSERT INTO shop_payments (order_id, amount) VALUES ($1, $2)", [order, total])
+    return int(order)
 
 
-def _refusal(cluster: Cluster, lines: dict[int, int], prices: dict[int, int], statement: int) -> CannotOrder:
-    """Explains why this statement changed no row."""
-    if statement >= len(lines):
-        return CannotOrder("the customer does not have enough credit")
-    product = list(lines)[statement]
-    name, price, stock = cluster.query("SELECT name, price, stock FROM shop_products WHERE id = $1", [product])[0]
-    if price != prices[product]:
-        return CannotOrder(f"the price of the {name} has changed: look at it again")
-    return CannotOrder(f"the order needs {lines[product]} x {name}, but the stock is {stock}")
+def order_page(cluster: Cluster, order: int) -> OrderPage | None:
+    rows = cluster.query(ORDER_PAGE, [order])
+    lines = [Line(product, pieces, Decimal(price)) for _, _, product, pieces, price in rows]
+    return OrderPage(rows[0][0], rows[0][1], lines) if rows else None
+
+
+def revenue_per_day(cluster: Cluster) -> dict[date, Decimal]:
+    """Days are those of UTC."""
+    return {date.fromisoformat(day): Decimal(amount) for day, amount in cluster.query(REVENUE)}

@@ -16,7 +16,8 @@ FENCED = "fenced"  # the reason of an abort that a fence caused
 
 
 class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
-    """Promises that any leader of this shard can commit the transaction. `locks` are (table, key, mode number)."""
+    """Promises that any leader of this shard can commit the transaction, which consists of its spills and then
+    `images`. `locks` are (table, key, mode number)."""
 
     txn: bytes
     age: bytes
@@ -63,6 +64,28 @@ class MoveMarks(msgspec.Struct, array_like=True, tag=47):
     horizon: int
 
 
+class Spill(msgspec.Struct, array_like=True, tag=50):
+    """Installs images of one table at the oracle timestamp `ts`, hidden from snapshots until the transaction commits. A
+    transaction numbers its spills from 1 (spilling.py)."""
+
+    txn: bytes
+    number: int
+    ts: int
+    images: list[Image]
+
+
+class Unspill(msgspec.Struct, array_like=True, tag=51):
+    """Undoes the transaction's newest spill, which has this `number`."""
+
+    txn: bytes
+    number: int
+
+
+def is_spill(data: bytes) -> bool:
+    """Returns whether an encoded entry is a Spill or an Unspill. Its second byte is its tag."""
+    return len(data) > 1 and data[1] in (50, 51)
+
+
 # -- entries of coordinator logs
 
 
@@ -89,7 +112,7 @@ class Reserve(msgspec.Struct, array_like=True, tag=46):
     until: int
 
 
-ShardEntry = PrepareTxn | CommitTxn | EndTxn | AbortTxn | MoveMarks
+ShardEntry = PrepareTxn | CommitTxn | EndTxn | AbortTxn | MoveMarks | Spill | Unspill
 
 
 class ForgetDecisions(msgspec.Struct, array_like=True, tag=48):

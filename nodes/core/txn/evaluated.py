@@ -14,7 +14,7 @@ from nodes.sql import keys
 from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image, ShardRows
 
 QUICK_MS = 5.0  # a statement may block the event loop this long; a helper process runs slower ones
-QUICK_FRAGMENTS = 100
+QUICK_FRAGMENTS, QUICK_VALUES = 100, 2_000  # measured: an INSERT of more values hardly ever ends within QUICK_MS
 MAX_IMAGES = 10_000
 MAX_BYTES = 8 << 20  # limits a transaction's log entry, and the rows that it returns, on each shard
 MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
@@ -40,7 +40,7 @@ def stale_version(engine: Engine, active: Active) -> tuple[int, int] | None:
     caller holds the planned locks, so the versions cannot change afterwards. Also sets `active.ddl`."""
     active.ddl = None
     for fragment in active.fragments:
-        for table, version in fragment.tables:
+        for table, version in (*fragment.tables, *fragment.also) if fragment.also else fragment.tables:
             known = engine.table(table)
             if known is None or known.version != version:
                 return table, 0 if known is None else known.version
@@ -58,14 +58,16 @@ def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
 
 
 def may_be_quick(fragments: Sequence[Fragment]) -> bool:
-    """Returns whether to try the event loop first, because there are few fragments and all use full keys."""
-    return len(fragments) <= QUICK_FRAGMENTS and all(fragment.point and fragment.ddl is None for fragment in fragments)
+    """Returns whether to try the event loop first, because there are few fragments and all use keys."""
+    if len(fragments) > 1 and sum([len(fragment.params) for fragment in fragments]) > QUICK_VALUES:
+        return False
+    return len(fragments) <= QUICK_FRAGMENTS and all((f.point or f.is_narrow) and f.ddl is None for f in fragments)
 
 
 def over_bound(images: Sequence[Image], replies: Sequence[ShardRows]) -> ErrorInfo | None:
     if len(images) > MAX_IMAGES:
         words = f"the transaction changes {len(images)} rows on one shard; at most {MAX_IMAGES} are allowed: split it"
-        return ErrorInfo("too_large", words, "54000")
+        return ErrorInfo("too_large", words, "54000", detail={"changes": len(images)})
     size = sum(map(bytes_of, replies)) if len(replies) > 1 else 0  # a single statement has its own limit
     return over_reply(size)
 
@@ -94,7 +96,15 @@ def over_length(entry: bytes) -> ErrorInfo | None:
     if len(entry) <= MAX_BYTES:
         return None
     words = f"the transaction writes and reads {len(entry)} bytes on one shard; at most {MAX_BYTES} are allowed"
-    return ErrorInfo("too_large", f"{words}: split it", "54000")
+    return ErrorInfo("too_large", f"{words}: split it", "54000", detail={"changes": 0})
+
+
+def over_step(size: int) -> ErrorInfo | None:
+    """Returns an error if one step of an interactive transaction adds too many bytes of images."""
+    if size <= MAX_BYTES:
+        return None
+    words = f"the statements write {size} bytes on one shard; at most {MAX_BYTES} are allowed at once: split them"
+    return ErrorInfo("too_large", words, "54000")
 
 
 def image_locks(engine: Engine, held: Mapping[Node, int], images: Sequence[Image]) -> LockNeed:

@@ -20,12 +20,13 @@ from nodes.core.host import Host
 from nodes.core.locks import LockTable
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import evaluated, steps
-from nodes.core.txn.messages import FAILED, STALE, Refused
+from nodes.core.txn.messages import FAILED, HOLD, STALE, Refused
 from nodes.core.txn.row_locks import RowLocking
 from nodes.core.txn.shard_state import ShardState
+from nodes.core.txn.spilling import Spilling
 from nodes.core.txn.states import EVALUATING, LOCKING, Active, LockNeed
 from nodes.core.work import Evaluate
-from nodes.errors import StoreError
+from nodes.errors import ErrorInfo, StoreError
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import Fragment
 
@@ -37,6 +38,7 @@ class Participant(Protocol):
     host: Host
     locks: LockTable
     row_locking: RowLocking
+    spilling: Spilling
 
     def finish(self, active: Active) -> None: ...
     def refuse_evaluated(self, active: Active, refusal: Refused) -> None: ...
@@ -93,7 +95,7 @@ class Evaluating:
 
     def _on_evaluated(self, active: Active, found: Evaluation, rows_need: LockNeed) -> None:
         participant = self._participant
-        error = found.error or evaluated.over_bound(found.images, found.rows)
+        error = found.error or self._over_bound(active, found)
         self._host.note(steps.EVALUATED, active.txn, (len(found.images), error.message if error else ""))
         if error is not None:
             participant.refuse_evaluated(active, Refused(active.txn, self._host.group, FAILED, error=error))
@@ -101,7 +103,15 @@ class Evaluating:
         active.rows, active.images = found.rows, found.images
         held = participant.locks.held_by(active.txn)
         need = rows_need + evaluated.image_locks(self._state.engine, held, active.images)
+        if active.finish == HOLD:
+            need += participant.spilling.table_locks(active.txn, active.images)
         if need and not participant.locks.request(active.txn, active.age, need):
             participant.wait(active)  # it is evaluated again later, because the holder may change the rows
             return
         participant.finish(active)
+
+    def _over_bound(self, active: Active, found: Evaluation) -> ErrorInfo | None:
+        """An interactive transaction has limits for each step, and none for their sum."""
+        if active.finish != HOLD:
+            return evaluated.over_bound(found.images, found.rows)
+        return evaluated.over_bound((), found.rows) or self._participant.spilling.over_bound(active, found.images)

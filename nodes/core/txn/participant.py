@@ -42,6 +42,7 @@ from nodes.core.txn.messages import (
 from nodes.core.txn.row_locks import RowLocking
 from nodes.core.txn.session_steps import Interactive
 from nodes.core.txn.shard_state import ShardState
+from nodes.core.txn.spilling import Spilling
 from nodes.core.txn.states import (
     APPENDED,
     ASKING,
@@ -51,6 +52,7 @@ from nodes.core.txn.states import (
     GONE,
     HOLDING,
     LOCKING,
+    SPILLING,
     Active,
     LockNeed,
 )
@@ -59,7 +61,7 @@ from nodes.errors import ErrorInfo
 MAX_ACTIVE = 4_096
 MAX_REMEMBERED = 10_000
 WOUND_AGAIN_TICKS = 4
-ENDABLE = (LOCKING, EVALUATING, ASKING, HOLDING)  # a wound or the deadline can abort a transaction in these states
+ENDABLE = (LOCKING, EVALUATING, ASKING, HOLDING, SPILLING)  # a wound or the deadline can abort these states
 
 
 class Participant:
@@ -83,6 +85,7 @@ class Participant:
         for txn, record in state.prepared.items():
             self.locks.rebuild(txn, record.age, [((t, k), m) for t, k, m in record.locks])
             self.seen = max(self.seen, record.floor)
+        self.spilling = Spilling(self)
 
     # -- Execute
 
@@ -131,8 +134,7 @@ class Participant:
     def answer_from_record(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
         txn = message.txn
-        prepared = self.state.prepared.get(txn)
-        if prepared is not None:
+        if (prepared := self.state.prepared.get(txn)) is not None:
             self.send(message.gateway, self._vote(prepared))
             return True
         outcome = self.state.outcome(txn)
@@ -188,12 +190,14 @@ class Participant:
     def _lock_ready(self) -> bool:
         """Resumes transactions that waited for prepared ones. Returns whether any has got its locks."""
         for active in self.row_locking.ready(self.host.now):
-            self._lock(active)
+            if active.state == LOCKING:  # otherwise an earlier one has just wounded it
+                self._lock(active)
         return bool(self._granted)
 
     def release(self, txn: bytes) -> None:
         self.row_locking.on_release(txn)
-        self._granted.extend(self.locks.release(txn))
+        kept = self.spilling.abandon(txn)
+        self._granted.extend(self.locks.keep_only(txn, kept) if kept else self.locks.release(txn))
 
     def _wound_for(self, txn: bytes) -> None:
         """Aborts the younger transactions that block `txn`. For a prepared one, asks its gateway to do so."""
@@ -201,9 +205,17 @@ class Participant:
             active = self.active.get(victim)
             if active is not None and active.state in ENDABLE:
                 self._end(active, WOUNDED, (txn, node))
+            elif active is not None and active.state == CONFIRMING:
+                active.spared_by.append(txn)
             elif active is None and victim in self.state.prepared:
                 wound = Wound(victim, self.host.group, txn, *node, self.active[txn].age)
                 self.send(self.state.prepared[victim].gateway, wound)
+
+    def wound_again(self, waiters: list[bytes]) -> None:
+        """Repeats the wounds of those that still wait, because one may have been lost, or its victim was spared."""
+        for txn in waiters:
+            if self.locks.is_waiting(txn):
+                self._wound_for(txn)
 
     def grow_older(self, active: Active, age: bytes) -> None:
         active.age = age
@@ -307,7 +319,8 @@ class Participant:
             del self._answers[next(iter(self._answers))]
 
     def _vote(self, record: PrepareTxn) -> Voted:
-        return Voted(record.txn, self.host.group, record.rows, bool(record.images) or record.ddl is not None)
+        wrote = bool(record.images) or record.ddl is not None or record.txn in self.state.spilled
+        return Voted(record.txn, self.host.group, record.rows, wrote)
 
     def send(self, node: int, message: object) -> None:
         self.host.send(node, GATEWAY, message)
@@ -316,8 +329,7 @@ class Participant:
 
     def on_prepared(self, entry: PrepareTxn) -> bool | None:
         """Votes after PrepareTxn is applied. Returns an outcome that arrived earlier, for the caller to carry out."""
-        active = self.active.get(entry.txn)
-        if active is None:
+        if (active := self.active.get(entry.txn)) is None:
             return None
         if entry.txn not in self.state.prepared:
             self.leave(active, self._ended(entry.txn))
@@ -328,11 +340,9 @@ class Participant:
         return active.early_outcome
 
     def on_committed(self, entry: CommitTxn) -> None:
-        active = self.active.get(entry.txn)
-        if active is None:
+        if (active := self.active.get(entry.txn)) is None:
             return
-        outcome = self.state.outcome(entry.txn)
-        if outcome is not None and outcome.commit:
+        if (outcome := self.state.outcome(entry.txn)) is not None and outcome.commit:
             self.leave(active, self._finished(entry.txn, outcome))
         else:
             self.leave(active, self._ended(entry.txn))
@@ -361,15 +371,10 @@ class Participant:
         refusal = Refused(txn, self.host.group, ENDED, error=ErrorInfo("aborted", "aborted by its gateway", "40000"))
         if not isinstance(self._answers.get(txn), Refused):  # an earlier refusal keeps its reason
             self.remember(refusal)
-        if active is not None and active.state in (LOCKING, EVALUATING, HOLDING):
+        if active is not None and active.state in (LOCKING, EVALUATING, HOLDING, SPILLING):
             self.leave(active, refusal)
         elif active is not None and (active.state == APPENDED or active.finish == HOLD):
             active.early_outcome = False
-
-    def floors_in_flight(self) -> list[int]:
-        """Returns the floor of each transaction in flight. A transaction can only commit above its floor."""
-        here = [active.floor for active in self.active.values() if active.state in (ASKING, APPENDED)]
-        return here + [prepared.floor for prepared in self.state.prepared.values()]
 
     # -- time and the end of the leadership
 
@@ -382,16 +387,14 @@ class Participant:
             if self.active.get(active.txn) is active and active.state in ENDABLE:
                 self._end(active, TIMED_OUT, self.locks.blocker_of(active.txn))
         if now % WOUND_AGAIN_TICKS == 0:
-            for txn in self.locks.waiting():
-                if self.locks.is_waiting(txn):
-                    self._wound_for(txn)
+            self.wound_again(self.locks.waiting())
         self.run()
 
     def unlead(self) -> None:
         """Discards all running transactions. Their gateways ask the next leader under the same id."""
         for active in self.active.values():
-            refusal = Refused(active.txn, self.host.group, NOT_LEADER, leader=self.host.leader)
-            self.send(active.gateway, refusal)
+            self.send(active.gateway, Refused(active.txn, self.host.group, NOT_LEADER, leader=self.host.leader))
             if active.stop is not None:
                 active.stop()
         self.active.clear()
+        self.spilling.unlead()

@@ -31,7 +31,7 @@ class Reader:
     def __init__(self, state: ShardState, host: Host) -> None:
         self.state = state
         self.host = host
-        self._working: dict[tuple[int, int], Callable[[], None]] = {}  # maps (gateway, number) to a cancel function
+        self._working: dict[tuple[int, int], tuple[ReadRows, Callable[[], None]]] = {}  # by (gateway, number)
 
     def read_closed(self, message: SnapshotRead) -> None:
         """Reads at a timestamp that is closed as of `message.slot`."""
@@ -49,7 +49,7 @@ class Reader:
             return
         engine = self.state.engine
         for fragment in message.fragments:
-            for table, version in fragment.tables:
+            for table, version in (*fragment.tables, *fragment.also):
                 try:
                     is_right = engine.check_version(table, version, message.ts)
                 except SnapshotTooOld as error:
@@ -71,18 +71,20 @@ class Reader:
             except TakesLong:
                 pass
         key = (message.gateway, message.number)
+        if key in self._working and self._working[key][0] == work:
+            return  # the gateway repeats its message every second, so a longer read would never end if it began again
         self.give_up(*key)
 
         def then(rows: msgspec.Raw, error: StoreError | None) -> None:
             del self._working[key]
             self._answer(message, rows, error)
 
-        self._working[key] = self.host.work(work, message.user, message.timeout_ms, then)
+        self._working[key] = work, self.host.work(work, message.user, message.timeout_ms, then)
 
     def give_up(self, gateway: int, number: int) -> None:
         """Cancels a read that nobody waits for."""
-        if (stop := self._working.pop((gateway, number), None)) is not None:
-            stop()
+        if (working := self._working.pop((gateway, number), None)) is not None:
+            working[1]()
 
     def _answer(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
         answer: SnapshotRows | SnapshotRefused

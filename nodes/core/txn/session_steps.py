@@ -12,7 +12,8 @@
       │ <────────────── Finished
 
 Each step names the step whose images it builds on. So a failed statement or a rollback to a savepoint leaves no
-changes, although the locks stay. A duplicate of the last step gets the same answer again.
+changes, although the locks stay. A duplicate of the last step gets the same answer again. Images that are too
+many for memory are spilled to the store between two steps (spilling.py).
 
 *Invariants*: only the first step opens a transaction, and later steps repeat the `term` of its answer. A new leader, or
 a second opening by a late duplicate of the first step, has another term, because the locks and images are lost. Errors
@@ -54,7 +55,7 @@ from nodes.core.txn.messages import (
     InDoubt,
     Refused,
 )
-from nodes.core.txn.states import CONFIRMING, HOLDING, LOCKING, Active
+from nodes.core.txn.states import CONFIRMING, HOLDING, LOCKING, Active, Kept
 from nodes.errors import ErrorInfo
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ class Interactive:
     def _open(self, message: Execute) -> None:
         if self._participant.answer_from_record(message):
             return
-        if message.number == 1 and message.finish == HOLD:
+        if message.number == 1 and message.finish == HOLD and not self._participant.spilling.is_busy_with(message.txn):
             self._participant.open(message)
         else:
             self._participant.send(message.gateway, self._gone(message.txn))
@@ -109,6 +110,9 @@ class Interactive:
 
     def _run_step(self, active: Active, message: Execute) -> None:
         active.begin(message, self._host.now)
+        self._participant.spilling.settle(active, message.keep, lambda: self._on_settled(active))
+
+    def _on_settled(self, active: Active) -> None:
         if active.finish == HOLD:
             active.move(LOCKING)
             self._participant.begin(active)
@@ -121,7 +125,7 @@ class Interactive:
     # -- the end of a step
 
     def done(self, active: Active) -> None:
-        active.kept[active.number] = active.images
+        active.kept[active.number] = Kept(self._participant.state.spills_of(active.txn), active.images)
         self._hold(active, Held(active.txn, self._host.group, active.number, active.term, active.rows))
 
     def failed(self, active: Active, refusal: Refused) -> None:
@@ -138,6 +142,7 @@ class Interactive:
                 participant.drop(active, active.refusal or self._ended(active.txn, "aborted by its gateway"))
             else:
                 self._hold(active, answer)
+                participant.wound_again(active.spared_by)  # or a series of failing steps would keep them waiting
             participant.run()
 
         self._host.confirm(then)
@@ -160,7 +165,7 @@ class Interactive:
 
     def _confirm(self, active: Active) -> None:
         """Confirms by a read index. `seen_ts` dates from the last step, because later commits were not read."""
-        if active.earlier:
+        if active.earlier or active.txn in self._participant.state.spilled:
             words = f"it wrote at {self._host.group}, so it cannot end as a read-only transaction"
             self._participant.drop(active, self._ended(active.txn, words))
             self._participant.run()

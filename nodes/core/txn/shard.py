@@ -80,6 +80,7 @@ class Shard:
             for entry, decoded in fresh:
                 self._note(entry, decoded)
                 self._on_applied(leading, decoded)
+            leading.participant.spilling.resume()
             leading.participant.run()
 
     def lead(self) -> None:
@@ -115,6 +116,7 @@ class Shard:
 
     def tick(self) -> None:
         if self.leading is not None:
+            self.leading.participant.spilling.tick()
             self.leading.participant.tick()
             self.leading.snapshots.tick()
             self.leading.doubts.tick()

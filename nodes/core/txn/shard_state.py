@@ -19,7 +19,7 @@ from contextlib import suppress
 import msgspec
 
 from nodes import ids
-from nodes.core.engine import Engine, Evaluation, Marks, StoreBlocked
+from nodes.core.engine import Engine, Evaluation, Marks, Spilled, StoreBlocked
 from nodes.core.entry import Entry
 from nodes.core.membership import MARK, Configuration, decode_members
 from nodes.core.txn.entries import (
@@ -30,6 +30,8 @@ from nodes.core.txn.entries import (
     OutcomeRecord,
     PrepareTxn,
     ShardEntry,
+    Spill,
+    Unspill,
     decode_outcome,
     decode_outcome_head,
     decode_prepared,
@@ -55,6 +57,7 @@ class ShardState:
         self.group = group
         self.engine = engine
         self.prepared: dict[bytes, PrepareTxn] = {txn: decode_prepared(record) for txn, record in engine.prepared()}
+        self.spilled = engine.spilled()
         self.applied, self.epoch, self.marks = engine.applied, engine.epoch, engine.marks
         self._has_to_forget = True
         self._unwritten = Unwritten()
@@ -121,6 +124,11 @@ class ShardState:
         if self._unwritten.concerns(fragments):
             self.flush()
 
+    def spills_of(self, txn: bytes) -> int:
+        """Returns how many spills of the transaction are applied, and neither committed nor undone."""
+        spilled = self.spilled.get(txn)
+        return 0 if spilled is None else spilled.count
+
     def is_home_of(self, txn: bytes) -> bool:
         return ids.home_of(txn) == self.group
 
@@ -165,6 +173,10 @@ class ShardState:
             self._on_commit(entry)
         elif isinstance(entry, AbortTxn):
             self._on_abort(entry)
+        elif isinstance(entry, Spill):
+            self._on_spill(entry)
+        elif isinstance(entry, Unspill):
+            self._on_unspill(entry)
         else:
             self._on_move(entry)
 
@@ -184,6 +196,8 @@ class ShardState:
         self._remember(entry.txn, OutcomeRecord(entry.commit, entry.commit_ts))
         if entry.commit:
             self._unwritten.change(prepared.ddl, prepared.images, prepared.locks, entry.commit_ts)
+            if self.spilled.pop(entry.txn, None) is not None:
+                self._unwritten.revealed[entry.txn] = entry.commit_ts
             self._note_ts(entry.commit_ts)
 
     def _end_unprepared(self, entry: EndTxn) -> None:
@@ -211,6 +225,23 @@ class ShardState:
     def _on_abort(self, entry: AbortTxn) -> None:
         if not self._is_ended(entry.txn) and entry.txn not in self.prepared and not self.is_expired(entry.txn):
             self._remember(entry.txn, OutcomeRecord(False, 0, entry.reason, error=entry.error))
+
+    def _on_spill(self, entry: Spill) -> None:
+        if entry.number != self.spills_of(entry.txn) + 1:
+            raise ReplicaStopped(f"{self.group}: spill {entry.number} of {entry.txn.hex()} is not its next one")
+        spilled = self.spilled.setdefault(entry.txn, Spilled(0))
+        spilled.count += 1
+        spilled.tables.add(entry.images[0].table)
+        self._unwritten.spill(entry, spilled.tables)
+
+    def _on_unspill(self, entry: Unspill) -> None:
+        spilled = self.spilled.get(entry.txn)
+        if spilled is None or entry.number != spilled.count:
+            raise ReplicaStopped(f"{self.group}: spill {entry.number} of {entry.txn.hex()} is not its newest one")
+        spilled.count -= 1
+        if not spilled.count:
+            del self.spilled[entry.txn]
+        self._unwritten.spill(entry, spilled.tables)
 
     def _on_move(self, entry: MoveMarks) -> None:
         marks = self.marks

@@ -86,8 +86,13 @@ class Snapshots:
         Both values are taken now. A decided transaction holds the timestamp back until its EndTxn is applied."""
         self.participant.ends.propose()
         self.participant.seen = max(self.participant.seen, ts)
-        closed, slot = min([ts, *self.participant.floors_in_flight()]), self.participant.state.applied
+        closed, slot = min([ts, *self.floors_in_flight()]), self.participant.state.applied
         self.host.confirm(lambda confirmed: then(closed, slot) if confirmed else None)
+
+    def floors_in_flight(self) -> list[int]:
+        """Returns the floor of each transaction in flight. A transaction can only commit above its floor."""
+        here = [active.floor for active in self.participant.active.values() if active.state in (ASKING, APPENDED)]
+        return here + [prepared.floor for prepared in self.participant.state.prepared.values()]
 
     def _ask(self, key: tuple[int, int], question: Question) -> None:
         if key in self.questions:

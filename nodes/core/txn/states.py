@@ -5,6 +5,7 @@
     ASKING      It holds all locks and waits for the oracle's commit_ts (one-shard commit).
     APPENDED    Its PrepareTxn or CommitTxn is proposed. Only applying that entry can end it.
     HOLDING     It is interactive, and waits for its next step.
+    SPILLING    Its next step waits until earlier images are spilled, or spills are undone (spilling.py).
     CONFIRMING  Its answer needs no entry and waits for a read index, as at the end of a read-only transaction.
     ENDING      Its AbortTxn is proposed. The refusal is sent when that entry is applied.
 
@@ -14,14 +15,15 @@ A prepared transaction moves to the shard's replicated state. *In flight* means 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from nodes.core.locks import Node
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import Execute, Held, Refused
 from nodes.sql.schema import Ddl, Image, ShardRows
 
-LOCKING, ASKING, APPENDED, CONFIRMING, ENDING, GONE, HOLDING, EVALUATING = range(8)
-STATE_NAMES = ("locking", "asking", "appended", "confirming", "ending", "gone", "holding", "evaluating")
+LOCKING, ASKING, APPENDED, CONFIRMING, ENDING, GONE, HOLDING, EVALUATING, SPILLING = range(9)
+STATE_NAMES = ("locking", "asking", "appended", "confirming", "ending", "gone", "holding", "evaluating", "spilling")
 
 NEXT: dict[int, tuple[int, ...]] = {
     LOCKING: (EVALUATING, ASKING, APPENDED, CONFIRMING, ENDING, GONE, HOLDING),
@@ -31,11 +33,19 @@ NEXT: dict[int, tuple[int, ...]] = {
     CONFIRMING: (GONE, HOLDING),
     ENDING: (GONE,),
     GONE: (),
-    HOLDING: (LOCKING, APPENDED, CONFIRMING, GONE),
+    HOLDING: (LOCKING, APPENDED, CONFIRMING, GONE, SPILLING),
+    SPILLING: (HOLDING, GONE),
 }
 
 
-NOTHING: dict[int, list[Image]] = {}  # all one-shot transactions share this empty `kept`
+class Kept(NamedTuple):
+    """After a step, a transaction's changes are its first `spills` in the store, and then `images`."""
+
+    spills: int
+    images: Sequence[Image]
+
+
+NOTHING: dict[int, Kept] = {}  # all one-shot transactions share this empty `kept`
 
 
 class Active:
@@ -44,7 +54,7 @@ class Active:
     __slots__ = (
         "age", "asked", "ddl", "deadline", "earlier", "finish", "floor", "fragments", "gateway", "held", "images",
         "kept", "locks_rows", "number", "refusal", "rows", "seen_ts", "since", "state", "stop", "term", "txn",
-        "waited", "waits_since", "early_outcome",
+        "waited", "waits_since", "early_outcome", "spared_by",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, term: int = 0) -> None:
@@ -55,7 +65,7 @@ class Active:
         self.number = 0  # the latest step of an interactive transaction
         self.term = term  # identifies this opening of an interactive transaction
         self.held: Held | None = None  # the answer to the latest step
-        self.kept: dict[int, list[Image]] = NOTHING  # the images after each step that a rollback may return to
+        self.kept: dict[int, Kept] = NOTHING  # the changes after each step that a rollback may return to
         self.earlier: Sequence[Image] = ()  # the images that the current step builds on
         self.begin(message, now)
         self.rows: list[ShardRows] = []
@@ -73,12 +83,13 @@ class Active:
         self.fragments = message.fragments
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)
         self.since = self.asked = now  # the ticks when the gateway was last heard, and last asked
+        self.spared_by: list[bytes] = []  # older transactions that could not wound it while it was CONFIRMING
         self.waits_since, self.waited = -1, 0  # the start of this lock wait (-1: none); the ticks of earlier ones
         self.deadline = now + max(1, message.timeout_ms // TICK_MS)
         if message.number:
             self.number, self.held = message.number, None
-            self.kept = {n: images for n, images in self.kept.items() if n in message.saved or n == message.keep}
-            self.earlier = self.kept[message.keep] if message.keep else ()
+            self.kept = {n: kept for n, kept in self.kept.items() if n in message.saved or n == message.keep}
+            self.earlier = self.kept[message.keep].images if message.keep else ()
 
     def waits(self, now: int) -> None:
         self.waits_since = now

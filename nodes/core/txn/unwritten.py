@@ -7,30 +7,35 @@ changed a row held X on one of those nodes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from nodes.core.engine import Engine
 from nodes.core.locks import Node, X
 from nodes.core.membership import Configuration
+from nodes.core.txn.entries import Spill, Unspill
 from nodes.sql.schema import Ddl, Fragment, Image
 
 MOST_IMAGES = 1_000
 
 
 class Unwritten:
-    """`prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted."""
+    """`prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted.
+    `revealed` has the commit timestamps of transactions with spills."""
 
-    __slots__ = ("_changes", "_images", "ended", "has_ddl", "members", "moves_marks", "outcomes", "prepared", "rows")
+    __slots__ = (
+        "_changes", "_images", "ended", "has_ddl", "members", "moves_marks", "outcomes", "prepared", "revealed", "rows",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.prepared: dict[bytes, bytes] = {}
         self.ended: list[bytes] = []
         self.outcomes: dict[bytes, tuple[bytes, bool]] = {}  # id -> (record, whether this shard is the home)
+        self.revealed: dict[bytes, int] = {}
         self.members: Configuration | None = None
         self.rows: set[Node] = set()
         self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
         self.moves_marks = False
-        self._changes: list[tuple[Ddl | None, Sequence[Image], int]] = []
+        self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | Unspill] = []
         self._images = 0
 
     def change(
@@ -41,6 +46,12 @@ class Unwritten:
         self._images += len(images)
         self.rows.update([(table, key) for table, key, mode in locks if mode == X])
         self.has_ddl |= ddl is not None
+
+    def spill(self, entry: Spill | Unspill, tables: Iterable[int]) -> None:
+        """Adds an entry that changes one of these tables. It fills the buffer, because many more will follow."""
+        self._changes.append(entry)
+        self._images += MOST_IMAGES
+        self.rows.update([(table, b"") for table in tables])
 
     @property
     def is_full(self) -> bool:
@@ -64,13 +75,24 @@ class Unwritten:
         """Writes the changes, between the engine's `begin` and `commit`."""
         engine.drop_prepared(self.ended)
         engine.put_prepared(self.prepared.items())
-        for ddl, images, commit_ts in self._changes:
-            if ddl is not None:
-                engine.define(ddl, commit_ts)
-            if images:
-                engine.install(images, commit_ts)
+        for change in self._changes:
+            if isinstance(change, Spill):
+                engine.spill(change.txn, change.number, change.images, change.ts)
+            elif isinstance(change, Unspill):
+                engine.unspill(change.txn, change.number)
+            else:
+                _commit(engine, *change)
+        for txn, commit_ts in self.revealed.items():
+            engine.reveal(txn, commit_ts)
         for at_home in (False, True):
             records = [(txn, record) for txn, (record, home) in self.outcomes.items() if home == at_home]
             engine.put_outcomes(records, at_home)
         if self.members is not None:
             engine.set_members(*self.members)
+
+
+def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts: int) -> None:
+    if ddl is not None:
+        engine.define(ddl, commit_ts)
+    if images:
+        engine.install(images, commit_ts)

@@ -34,6 +34,7 @@ class FakeHost:
         self.now, self.clock_ms, self.leader = 0, 100_000, 0
         self.refusal: ErrorInfo | None = None
         self.constants = Constants()
+        self.is_upgraded = True
         self.proposed: list[bytes] = []
         self.confirms: list[Callable[[bool], None]] = []
         self.askers: list[Callable[[int], None]] = []

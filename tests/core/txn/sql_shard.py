@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from nodes.core.locks import NAMES
 from nodes.core.txn.messages import PREPARE, Execute
 from nodes.sql import keys
-from nodes.sql.ddl import DdlPlan
-from nodes.sql.plan import plan
-from nodes.sql.schema import CreateTable, Fragment, TableDef
+from nodes.sql.binding import Binder
+from nodes.sql.plan import Plan
+from nodes.sql.schema import TABLE, Fragment
+from nodes.sql.text import DDL
 from nodes.storage.sqlite import SqliteEngine
 from tests.core.txn.scene import ShardReplica, execute
+from tests.mirror import Schema
 from tests.storage.bank import commits
 
 LINES = "CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT NOT NULL, PRIMARY KEY (a, b, c))"
@@ -17,31 +21,30 @@ ROWS = """INSERT INTO lines VALUES (1, 1, 'x', 0), (1, 1, 'y', 0), (1, 2, 'x', 0
     (2, 1, 'x', 0), (2, 2, 'y', 0)"""
 
 
+schema_of = lru_cache(maxsize=1)(Schema)
+
+
+@lru_cache(maxsize=1_000)
+def plan_of(schema: Schema, sql: str) -> Plan:
+    return schema.plan(sql)
+
+
 class SqlShard(ShardReplica):
-    """This shard also serves as the planner's catalog."""
+    """Holds one table. The shard must be able to run each statement by itself."""
 
     def __init__(self, create: str = LINES, rows: str = ROWS) -> None:
-        self.tables: dict[str, TableDef] = {}
-        self.version = 1
-        made = plan(create, self)
-        assert isinstance(made, DdlPlan), "`create` must be a CREATE TABLE"
-        assert isinstance(made.ddl, CreateTable), "`create` must be a CREATE TABLE"
-        self.table_def = made.ddl.table
-        self.tables[self.table_def.name] = self.table_def
-        self.version = made.ddl.version
-        engine = SqliteEngine(None)
-        engine.begin()
-        engine.define(made.ddl, 1)
-        engine.advance(1, 1)
-        engine.commit()
+        self.schema = schema_of(create)
+        self.table_def = [table for table in self.schema.engine.tables() if table.kind == TABLE][-1]
+        engine = self.schema.define_in(SqliteEngine(None))
         commits(engine, 2, self.fragment(rows))
         super().__init__(engine)
 
-    def table(self, name: str) -> TableDef | None:
-        return self.tables.get(name)
-
-    def fragment(self, sql: str, shard: int = 1, number: int = 0) -> Fragment:
-        return plan(sql, self).bind(number, [], 1).fragments[shard]
+    def fragment(self, sql: str, number: int = 0) -> Fragment:
+        plan = plan_of(self.schema, sql)
+        if plan.kind == DDL:
+            return self.schema.plan_change(sql).commit.parts["s1"][0]
+        assert plan.fast is not None, f"{sql} is gathered"
+        return Binder(plan).bind(number, [], 1).fragments[1]
 
     def ask(self, txn: bytes, *sql: str, finish: int = PREPARE, timeout_ms: int = 10_000) -> None:
         """Runs these statements as one transaction, with locks."""

@@ -204,6 +204,15 @@ def test_an_older_waiter_aborts_a_transaction_between_its_steps() -> None:
     assert [each.cause for each in shard.host.said(Refused)] == [WOUNDED]
 
 
+def test_an_older_waiter_that_came_during_the_confirmation_of_an_error_wins_afterwards() -> None:
+    shard = ShardReplica()
+    shard.receive(step(1, update(1, -1_000)), execute(OLDER, update(1, 1)))
+    assert shard.locks.is_waiting(OLDER)
+    shard.host.answer_confirm()
+    assert [(each.txn, each.cause, each.winner) for each in shard.host.said(Refused)] == [(TXN, WOUNDED, OLDER)]
+    assert [proposal.txn for proposal in shard.proposals] == [OLDER]
+
+
 def test_a_younger_transaction_waits_until_the_interactive_one_ends() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)), execute(YOUNGER, update(1, 1)))

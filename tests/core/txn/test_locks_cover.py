@@ -17,7 +17,7 @@ from nodes.core.locks import CONFLICT, JOIN, MODES, Node
 from nodes.core.txn import evaluated
 from nodes.core.txn.evaluated import bounded, image_locks
 from nodes.core.txn.messages import SnapshotRead, SnapshotRefused, SnapshotRows
-from nodes.errors import NotSupported, StoreError
+from nodes.errors import StoreError
 from nodes.sql import binding
 from nodes.sql.schema import Fragment, Image
 from tests.core.txn.scene import GATEWAY_NODE, new_id
@@ -193,12 +193,14 @@ def test_an_error_in_a_selected_row_is_reported(sql: str) -> None:
     assert error.sqlstate == "22012"
 
 
-def test_a_statement_whose_guards_would_be_too_long_is_refused_and_a_list_that_locks_nothing_needs_none() -> None:
+def test_guards_at_most_double_a_condition_and_a_statement_that_they_make_too_long_is_gathered() -> None:
     shard = SqlShard(BY_B, PAIRS)
     listed, divided = ", ".join(map(str, range(10_000, 11_000))), " AND ".join(["2 / d > 0"] * 200)
-    with pytest.raises(NotSupported, match="a condition of this size"):
-        shard.fragment(f"SELECT * FROM pairs WHERE a IN ({listed}) AND {divided}")
-    assert "CASE" in shard.fragment(f"SELECT * FROM pairs WHERE a IN ({listed}) AND 2 / d > 0").sql
-    longer = shard.fragment(f"SELECT * FROM pairs WHERE a IN ({listed}, 11000) AND {divided}")
-    assert "CASE" not in longer.sql
-    assert [(lock.key, lock.mode) for lock in longer.locks] == [(b"", "S")]
+    alone = [shard.fragment(f"SELECT * FROM pairs WHERE {each}").sql for each in (f"a IN ({listed})", divided)]
+    guarded = shard.fragment(f"SELECT * FROM pairs WHERE a IN ({listed}) AND {divided}").sql
+    assert "CASE" in guarded
+    assert len(guarded) < 2 * sum(map(len, alone))
+    longer = f"SELECT * FROM pairs WHERE a IN ({', '.join(map(str, range(10_000, 20_000)))})"
+    assert [(lock.key, lock.mode) for lock in shard.fragment(longer).locks] == [(b"", "S")]
+    plan = shard.schema.plan(f"{longer} AND 2 / d > 0")
+    assert (plan.fast, plan.gathered is None) == (None, False)

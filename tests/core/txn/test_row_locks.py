@@ -155,6 +155,17 @@ def test_the_wait_for_a_prepared_transaction_is_limited(shard: ShardReplica) -> 
     assert sorted(map(str, answers(shard))) == ["55P03", "[[[200]]]"]
 
 
+def test_a_transaction_that_is_wounded_as_its_wait_ends_takes_no_locks(shard: ShardReplica) -> None:
+    assert ask(shard, SECOND, update(1, -50)) == [[]]
+    commit(shard, SECOND, 2)
+    assert ask(shard, THIRD, update(2, 1)) == [[]]
+    assert ask(shard, FIRST, point(1, NOWAIT), update(2, 5)) is None
+    assert ask(shard, THIRD, point(1, NOWAIT), number=2) is None
+    shard.receive(Outcome(SECOND, True, 90, "c1"))
+    shard.apply()
+    assert (answers(shard), len(shard.locks)) == ([[[[50]], []]], 1)
+
+
 def test_an_abort_while_waiting_for_a_prepared_transaction_leaves_no_locks(shard: ShardReplica) -> None:
     assert ask(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)

@@ -225,3 +225,14 @@ def test_o13_a_new_leader_also_refuses_a_pruned_snapshot() -> None:
         assert refusal.error is not None
         assert refusal.error.code == "snapshot_too_old"
         assert read(leader, 120) == [[[1, 90]]]
+
+
+def test_a_repeated_message_does_not_restart_a_long_read() -> None:
+    shard, scan = ShardReplica(), msgspec.structs.replace(select(1), point=False)
+    shard.host.is_slow = True
+    for _ in range(3):
+        ask(shard, 50, scan)
+        shard.host.answer_confirm()
+    assert len(shard.host.works) == 1
+    shard.host.run_works()
+    assert len(answers(shard)) == 1

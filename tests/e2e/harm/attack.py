@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     from tests.e2e.harm.attacker import Attacker
 
 STRANGER, READER, WRITER = "stranger", "reader", "writer"
-FAMILIES = ("half_requests", "doors", "node_ports", "planning", "reading", "questions", "locking", "writing")
+FAMILIES = (
+    "half_requests", "doors", "node_ports", "planning", "reading", "gathering", "questions", "locking", "writing",
+)  # fmt: skip
 Try = Callable[["Attacker"], None]
 
 

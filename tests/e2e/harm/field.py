@@ -32,7 +32,7 @@ def token(name, group):
 print(json.dumps({{
     "{READER}": [token(f"reader{{n}}", "readers") for n in range({READERS})],
     "{WRITER}": [token(f"writer{{n}}", "writers") for n in range({WRITERS})],
-    "others": [token("other-reader", "readers"), token("other-writer", "writers")],
+    "others": [token("other-reader", "readers"), token("other-writer", "writers"), token("joiner", "readers")],
 }}))
 """
 

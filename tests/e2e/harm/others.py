@@ -1,6 +1,7 @@
-"""Runs two ordinary users, who must not notice an attack. One reads single rows, and the other transfers money.
+"""Runs three ordinary users, who must not notice an attack. One reads single rows, and one transfers money. The third
+joins single rows, which needs a helper process and the private PostgreSQL.
 
-Each sends a request every `EVERY_S` on a persistent connection. Requests that a slow one delays are counted from the
+Each kind is sent at a fixed rate on its own connection. Requests that a slow one delays are counted from the
 time at which they were due. Otherwise a stall of ten seconds would be one slow sample among hundreds of fast ones
 (coordinated omission).
 """
@@ -18,7 +19,12 @@ from tests.e2e.web import RestClient, RestError
 ACCOUNTS, START = 100, 1_000_000
 EVERY_S = 0.05
 CALM_S, CALM_MOST_S = 2.0, 1.0  # the store has recovered after CALM_S without a request slower than CALM_MOST_S
-READ, TRANSFER = "read", "transfer"
+KINDS = READ, TRANSFER, JOIN = "read", "transfer", "join"
+PERIODS_S = {READ: EVERY_S, TRANSFER: EVERY_S, JOIN: 10 * EVERY_S}
+QUERIES = {
+    READ: "SELECT balance FROM accounts WHERE id = $1",
+    JOIN: "SELECT balance, label FROM accounts JOIN goods USING (id) WHERE id = $1",
+}
 
 
 @dataclass(frozen=True)
@@ -53,20 +59,20 @@ def figures(samples: list[Sample]) -> Figures:
 
 def due(kind: str, at: float, took: float, refused: str) -> list[Sample]:
     """Returns samples for this request and for those that became due while it ran."""
-    missed = range(1, int(took / EVERY_S) + 1)
-    return [Sample(kind, at, took, refused), *(Sample(kind, at + n * EVERY_S, took - n * EVERY_S) for n in missed)]
+    delays = [n * PERIODS_S[kind] for n in range(1, int(took / PERIODS_S[kind]) + 1)]
+    return [Sample(kind, at, took, refused), *(Sample(kind, at + delay, took - delay) for delay in delays)]
 
 
 class Others:
-    """Runs both users until the block ends."""
+    """Runs the users until the block ends."""
 
-    def __init__(self, address: str, reader: str, writer: str) -> None:
+    def __init__(self, address: str, reader: str, writer: str, joiner: str) -> None:
         self._samples: list[Sample] = []
         self._under_way: dict[str, float] = {}
         self._ending = threading.Event()
         self._threads = [
             threading.Thread(target=self._work, args=(kind, RestClient(address, token)), daemon=True)
-            for kind, token in ((READ, reader), (TRANSFER, writer))
+            for kind, token in ((READ, reader), (TRANSFER, writer), (JOIN, joiner))
         ]
 
     def __enter__(self) -> Others:
@@ -87,7 +93,7 @@ class Others:
             took = time.monotonic() - at
             self._samples += due(kind, at, took, refused)
             del self._under_way[kind]
-            self._ending.wait(EVERY_S - took)
+            self._ending.wait(PERIODS_S[kind] - took)
         client.close()
 
     def between(self, since: float, until: float, kind: str = "") -> list[Sample]:
@@ -116,8 +122,8 @@ class Others:
 def ask(client: RestClient, kind: str, random: Random) -> str:
     """Sends one request of this kind. Returns why it was refused, or ""."""
     source, target = random.sample(range(1, ACCOUNTS + 1), 2)
-    read = [statement("SELECT balance FROM accounts WHERE id = $1", [source], 1)]
-    steps = read if kind == READ else [statement(*step) for step in transfer(source, target, 1)]
+    moves = [statement(*step) for step in transfer(source, target, 1)]
+    steps = moves if kind == TRANSFER else [statement(QUERIES[kind], [source], 1)]
     try:
         status, _, body = client.send("POST", PATH, {"statements": steps})
     except RestError as error:

@@ -15,7 +15,7 @@ from tests.e2e.harm.attack import READER, STRANGER, WRITER, Attack
 from tests.e2e.harm.attacker import Orders
 from tests.e2e.harm.attacking import READY
 from tests.e2e.harm.field import READERS, STRANGERS, WRITERS, Field
-from tests.e2e.harm.others import READ, TRANSFER, Figures, Others, figures
+from tests.e2e.harm.others import KINDS, Figures, Others, figures
 
 MOST_P99_MS = 250.0
 LANES = 4  # attacks that one attacker tries at once, when all are tried
@@ -112,7 +112,7 @@ def play(ground: Field, others: Others, name: str, attacks: Sequence[Attack], se
     seen = Round(name, attackers.attack(seconds))
     until = time.monotonic()
     seen.back_s = others.wait_calm(BACK_MOST_S)
-    seen.met = {kind: figures(others.between(since, until, kind)) for kind in (READ, TRANSFER)}
+    seen.met = {kind: figures(others.between(since, until, kind)) for kind in KINDS}
     if seen.back_s is not None:
         seen.lost = [name for name, led in ground.leaders().items() if led != leaders.get(name)]
     return seen

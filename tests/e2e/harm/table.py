@@ -7,13 +7,13 @@ from collections.abc import Sequence
 
 from tests.e2e.harm.attack import Attack
 from tests.e2e.harm.field import Resources
-from tests.e2e.harm.others import READ, TRANSFER, Figures
+from tests.e2e.harm.others import KINDS, Figures
 from tests.e2e.harm.play import Round
 
 TOLD_MOST = 4
 HEADER = (
     f"{'attack':24}{'by':10}{'tried':>8}  {'reads: p50/p99/most ms':>24}  {'transfers: the same':>24}"
-    f"{'refused':>9}{'leaders lost':>14}{'as before after':>17}"
+    f"  {'joins: the same':>24}{'refused':>9}{'leaders lost':>14}{'as before after':>17}"
 )
 
 
@@ -21,7 +21,7 @@ def met_line(seen: Round) -> str:
     """Formats what the other users experienced in a round."""
     refused = sum(len(met.refused) for met in seen.met.values())
     back, lost = ("never", "not known") if seen.back_s is None else (f"{seen.back_s:.1f} s", str(len(seen.lost)))
-    times = "".join(f"  {times_of(seen.met[kind]):>24}" for kind in (READ, TRANSFER))
+    times = "".join(f"  {times_of(seen.met[kind]):>24}" for kind in KINDS)
     return f"{times}{refused:>9}{lost:>14}{back:>17}"
 
 

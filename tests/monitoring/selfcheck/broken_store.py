@@ -19,6 +19,7 @@ HALVES = "a request is carried out in two parts"
 SNAPSHOTS = "interactive transactions write on what they saw at their beginning"
 LIES = "some of what it refused is there"
 UNSURE = "some answers are lost, and the fence tells what became of them"
+LAX = "unique constraints and foreign keys refuse nothing"
 EVERY = 7
 MEET_S = 0.02
 
@@ -43,6 +44,8 @@ class BrokenStore(Cluster):
 
     def execute_many(self, statements: Steps, *_: Any, **__: Any) -> Reply:  # type: ignore[override]
         steps = [Statement(sql, params, *rest) for sql, params, *rest in statements]
+        for step in steps if self.fault == LAX else ():
+            step.sql = re.sub(r" UNIQUE(?=,)| ON CONFLICT .*| REFERENCES [^,)]*", "", step.sql)
         if all(step.sql.startswith("SELECT") for step in steps):
             with self.lock:
                 return self._reply(_run(self.old if self.fault == STALE else self.db, steps))
@@ -119,30 +122,29 @@ class Session:
 
 
 def _database() -> sqlite3.Connection:
-    return sqlite3.connect(":memory:", check_same_thread=False, isolation_level=None)
+    db = sqlite3.connect(":memory:", check_same_thread=False, isolation_level=None)
+    db.execute("PRAGMA foreign_keys = ON")
+    return db
 
 
 def _run(db: sqlite3.Connection, steps: list[Statement]) -> list[Result]:
     """Runs the statements atomically."""
     results = []
-    db.execute("SAVEPOINT all_of_them")
+    db.execute("BEGIN")
     try:
         for step in steps:
-            sql = re.sub(r" SHARD BY \(\w+\)", "", step.sql)
+            sql = re.sub(r" SHARD BY \(\w+\)| CASCADE$", "", step.sql)
             cursor = db.execute(sql, {str(place): value for place, value in enumerate(step.params, 1)})
             rows = [list(row) for row in cursor.fetchall()]
             count = len(rows) if sql.startswith("SELECT") else cursor.rowcount
             if step.expect_rows not in (-1, count):
                 raise ExpectationFailed(f"{count} rows")
             results.append(Result([], rows, count))
+        db.commit()  # this checks deferred constraints
     except sqlite3.IntegrityError as error:
-        db.execute("ROLLBACK TO all_of_them")
         raise ExpectationFailed(str(error)) from error
     except sqlite3.Error as error:
         raise BadRequest(str(error)) from error
-    except ExpectationFailed:
-        db.execute("ROLLBACK TO all_of_them")
-        raise
     finally:
-        db.execute("RELEASE all_of_them")
+        db.rollback()
     return results

@@ -73,6 +73,10 @@ def test_write_skew_is_found_for_rows_and_for_predicates() -> None:
     assert "G2" in names["predicate"]
 
 
+def test_constraints_that_do_not_hold_are_found() -> None:
+    assert found(broken_store.LAX, "unique", "foreign-key").keys() == {"unique", "foreign-key"}
+
+
 def test_a_refused_transaction_that_took_effect_is_found() -> None:
     assert "G1a" in found(broken_store.LIES, "list-append")["list-append"]
 

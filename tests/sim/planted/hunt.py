@@ -13,6 +13,9 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.sim import spills
+from tests.sim.shop import traffic
+
 ROOT = Path(__file__).resolve().parents[3]
 PATCHES = sorted(Path(__file__).parent.glob("*.patch"))
 SEEDS = 200
@@ -167,7 +170,7 @@ FOUND_BY = {
 SEARCH = """
 import json, sys
 from tests.sim.simulation import simulate
-for seed in range(int(sys.argv[1])):
+for seed in json.loads(sys.argv[1]):
     report = simulate(seed)
     if report.violation and report.invariant in (sys.argv[2:] or [report.invariant]):
         print(json.dumps([seed, report.invariant, report.violation]))
@@ -190,7 +193,8 @@ def copy_with(patch: Path, directory: Path) -> Path:
     ignored = shutil.ignore_patterns("__pycache__")
     for folder in FOLDERS:
         shutil.copytree(ROOT / folder, directory / folder, ignore=ignored)
-    (directory / "tests" / "__init__.py").touch()
+    for file in ("__init__.py", "mirror.py"):
+        shutil.copy(ROOT / "tests" / file, directory / "tests")
     apply(patch, directory)
     return directory
 
@@ -204,15 +208,18 @@ def apply(patch: Path, directory: Path, *options: str) -> None:
 
 
 def hunt(patch: Path, seeds: int = SEEDS) -> Find:
-    """Returns the first failing seed below `seeds`. If FOUND_BY names checks, only those count.
+    """Returns the first of that many seeds that fails. If FOUND_BY names checks, only those count.
 
-    A bug in PLAYED runs its test instead, and is reported with seed 0 if that test fails.
+    A bug whose name begins with "shop" gets the seeds of that profile, and one that begins with "spill" gets the seeds
+    that spill. A bug in PLAYED runs its test instead, and is reported with seed 0 if that test fails.
     """
     with tempfile.TemporaryDirectory() as name:
         code = copy_with(patch, Path(name))
         if patch.stem in PLAYED:
             return _play(patch, code)
-        command = [sys.executable, "-B", "-c", SEARCH, str(seeds), *FOUND_BY.get(patch.stem, ())]
+        special = {"shop": traffic.BUSY, "spills": spills.SEEDS}
+        tried = list(special.get(patch.stem.partition("-")[0], range(seeds))[:seeds])
+        command = [sys.executable, "-B", "-c", SEARCH, str(tried), *FOUND_BY.get(patch.stem, ())]
         done = subprocess.run(command, cwd=code, capture_output=True, text=True, check=False)
     if done.returncode:
         raise AssertionError(f"{patch.name}: the search itself failed:\n{done.stderr[-2000:]}")

@@ -16,6 +16,7 @@ QUICK = (
     "commit-ts-drawn-before-the-last-vote",
     "only-read-aborted-by-a-fence",
     "only-read-told-after-its-fence",
+    "spills-shown-to-snapshots",
 )
 
 

@@ -22,6 +22,7 @@ class Column(Struct):
     has_default: bool
     default: fields.Value
     default_is_now: Annotated[bool, about("A new row gets the time of its transaction.")]
+    default_sql: Annotated[str | None, about("The expression of the default; `default` has only a constant.")]
 
 
 class Table(Struct):

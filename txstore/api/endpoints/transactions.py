@@ -14,6 +14,7 @@ from rest_framework.exceptions import PermissionDenied
 from rest_framework.request import Request
 
 from nodes import requests
+from nodes.client import Cluster
 from nodes.errors import BadRequest, Forbidden
 from nodes.json_values import result_to_json, time_to_json
 from nodes.requests import ACTIVE, COMMITTED
@@ -36,13 +37,17 @@ WITHOUT_DATABASE = {"properties": {"statements": {"items": {"not": {"required": 
 WITH_LISTED_PARAMS = {"dependentSchemas": {"database": {"properties": {"params": {"type": "array"}}}}}
 PAST = 'a time with its offset, an age such as "-5s" (ms, s, m or h), or a timestamp from a reply, as a text'
 
+Sql = Annotated[str, Meta(extra_json_schema=fields.NO_NUL)]  # check_text is much faster than a pattern
+Params = list[fields.Value] | dict[str, fields.Value]
+AsOf = Annotated[str, matching("[!-~]([ -~]*[!-~])?", PAST), fields.SHORT, about(f"The moment to read: {PAST}.")]
+
 
 class Statement(Input):
     """One SQL statement. `params` is a list for `$1` and `?`, or an object for `:name`. With `database`, that
     registered PostgreSQL database runs the statement, and `params` must be a list."""
 
-    sql: Annotated[str, Meta(extra_json_schema=fields.NO_NUL)]  # check_text is much faster than a pattern
-    params: list[fields.Value] | dict[str, fields.Value] = []
+    sql: Sql
+    params: Params = []
     expect_rows: Annotated[Count, Meta(le=fields.MAX_BIGINT), about("Any other row count aborts the request.")] = -1
     database: Annotated[str, matching(NAME_PATTERN.strip("^$"), "the name of a registered database")] = ""
 
@@ -90,9 +95,7 @@ class OneShot(Statements):
     read_only: Annotated[bool | None, about("true allows only SELECT. A request of SELECTs is read-only anyway.")] = (
         None
     )
-    as_of: Annotated[
-        str, matching("[!-~]([ -~]*[!-~])?", PAST), fields.SHORT, about(f"The moment to read: {PAST}.")
-    ] = ""
+    as_of: AsOf = ""
     max_staleness_ms: Annotated[int, Meta(ge=1, le=requests.MOST_STALENESS_MS)] = 0
     session_token: Annotated[Timestamp, about("The request sees all that the reply with this token saw and did.")] = ""
 
@@ -207,11 +210,23 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
             with in_callers_trace(request.META):
                 done = transact(request.user, wanted, databases)
             return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
-        return Reply.of(store.on_behalf_of(request.user).submit(wanted))
+        cluster = store.on_behalf_of(request.user)
+        return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":
             raise
         raise Forbidden(refusal(request, WRITE)) from error
+
+
+def _read(cluster: Cluster, wanted: requests.Request) -> requests.Reply:
+    """Ignores the key of a read, because it would make the read take locks. A write keeps its key: it may have
+    committed while the user still had the right."""
+    try:
+        return cluster.submit(msgspec.structs.replace(wanted, key=""))
+    except BadRequest as error:
+        if not wanted.key or error.info.sqlstate != "25006":
+            raise
+    return cluster.submit(wanted)
 
 
 def _begin(request: Request, body: Begin, key: str) -> Begun:
@@ -230,5 +245,13 @@ def _check_value(value: Any, which: int | str, statement: int) -> None:
             raise BadRequest(f"Parameter {which!r} is out of range.", sqlstate="22003", statement=statement)
     elif isinstance(value, str):
         check_text(value, f"Parameter {which!r}", statement)
-    elif value is not None and not isinstance(value, float):
-        raise BadRequest(f"Parameter {which!r} is of a type that no column has.", sqlstate="22P02", statement=statement)
+    elif value is not None and not isinstance(value, float) and not _is_sendable(value):
+        words = f"Parameter {which!r} nests too deep, or holds a number or a text that no column can."
+        raise BadRequest(words, sqlstate="22P02", statement=statement)
+
+
+def _is_sendable(value: Any) -> bool:
+    try:
+        return requests.are_values([value]) and bool(msgspec.msgpack.encode(value))
+    except (OverflowError, RecursionError, UnicodeError):
+        return False

@@ -15,7 +15,7 @@ from rich.console import Console
 
 from txstore.config.home import write_atomically
 
-# Programs renew their connections within some seconds. A request that began before that may take a minute.
+# Programs renew their connections within some seconds. A REST request that began before that may take a minute.
 OVERLAP_S = 65.0
 
 

@@ -1,0 +1,117 @@
+"""Gives a statement that needs several rounds its access to the shards: one snapshot, or steps under locks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+from nodes.core.txn.messages import Held
+from nodes.core.txn.session import OPEN, OVER, Session
+from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
+from nodes.gateway.as_of import AsOf
+from nodes.gateway.follower_reads import Wanted
+from nodes.gateway.statements import Rows, StalePlan
+from nodes.gateway.tasks import Future
+from nodes.reports.trace import Record
+from nodes.sql.gather.constraints import Check
+from nodes.sql.gather.reads import Parts
+from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment
+
+if TYPE_CHECKING:
+    from nodes.gateway.reads import Reads
+
+_CALL = ""  # no client can give a savepoint this name
+# No table has the id 0. A shard refuses this step, and does so only after a read index (core/txn/session_steps.py).
+_REFUSED = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
+
+T = TypeVar("T")
+
+
+class Access(Protocol):
+    async def run(self, parts: Parts, deadline: int) -> Rows:
+        """Returns each shard's rows. Raises StalePlan or a StoreError."""
+
+
+class Snapshot:
+    """Reads every round at the timestamp `ts` of the first one. `shards` collects the shards that were read."""
+
+    def __init__(self, reads: Reads, user: int, as_of: AsOf | None = None, wanted: Wanted | None = None) -> None:
+        self.ts = 0
+        self.shards: set[str] = set()
+        self._reads, self._user, self._as_of, self._wanted = reads, user, as_of, wanted
+
+    async def run(self, parts: Parts, deadline: int) -> Rows:
+        as_of, wanted = self._as_of, self._wanted
+        if self.ts:
+            as_of, wanted = AsOf(ts=self.ts, is_recent=as_of is None and wanted is None), None
+        self.ts, rows = await self._reads.read(parts, deadline, as_of, wanted, self._user)
+        self.shards.update(rows)
+        return rows
+
+
+class Steps:
+    """Runs each round as a step of a transaction, and collects the checks that wait for its commit."""
+
+    def __init__(self, session: Session, record: Record | None) -> None:
+        self.session = session
+        self.deferred: list[Check] = []
+        self._record = record
+        self._modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
+        self._saved_modes: dict[str, dict[str, bool]] = {}  # by savepoint
+
+    async def run(self, parts: Parts, deadline: int) -> Rows:
+        answer: Future[tuple[Rows, Held | None]] = Future()
+        answer.stops.append(self.session.roll_back)
+        if self.session.state != OVER:
+            self.session.run(parts, deadline, lambda rows, refusal: answer.resolve((rows, refusal)))
+        if self._record is not None:
+            self._record.shards = sorted(self.session.shards)
+            self._record.add_locks(parts)
+        rows, refusal = await answer
+        if refusal is None:
+            self.session.keep()
+            return rows
+        if refusal.version < 0 and refusal.error is not None:
+            raise StoreError.of(refusal.error)
+        raise StalePlan(refusal.version)
+
+    async def confirming_errors(self, work: Awaitable[T], deadline: int) -> T:
+        """Runs `work`, whose errors may follow from the rows that it has read. A deposed leader may have sent these,
+        which otherwise only the commit would notice. So every shard must first confirm that it still has its locks."""
+        try:
+            return await work
+        except (BadRequest, ConstraintViolation, ExpectationFailed) as error:
+            failure: StoreError = error
+        if self.session.state == OPEN and self.session.shards:
+            with suppress(StalePlan):
+                await self.run({shard: [_REFUSED] for shard in self.session.shards}, deadline)
+        raise failure
+
+    @contextmanager
+    def as_a_whole(self) -> Iterator[None]:
+        """Undoes all steps of the block if it fails."""
+        self.session.save(_CALL)
+        try:
+            yield
+        except (StalePlan, StoreError):
+            self.session.back_to(_CALL)
+            raise
+        finally:
+            self.session.savepoints.pop(_CALL, None)
+
+    def save(self, name: str) -> None:
+        self.session.save(name)
+        self._saved_modes = {each: self._saved_modes.get(each, {}) for each in self.session.savepoints}
+        self._saved_modes[name] = self._modes
+
+    def back_to(self, name: str) -> None:
+        self.session.back_to(name)
+        self._modes = self._saved_modes[name]
+
+    def set_constraints(self, names: tuple[str, ...], defers: bool) -> None:
+        self._modes = {**self._modes, **dict.fromkeys(names, defers)} if names else {"": defers}
+
+    def is_deferred(self, check: Check) -> bool:
+        usual = self._modes.get("", check.timing == DEFERRED)
+        return check.timing != IMMEDIATE and self._modes.get(check.constraint.word, usual)

@@ -1,0 +1,124 @@
+"""Runs the statements of a request one after the other, for those requests that need more than one round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import groupby
+
+import msgspec
+
+from nodes.core.txn.evaluated import MAX_BYTES
+from nodes.core.txn.session import OVER
+from nodes.errors import StoreError, TooLarge
+from nodes.gateway import explain
+from nodes.gateway.access import Access, Steps
+from nodes.gateway.gathering import Gathering
+from nodes.gateway.paging import Paging
+from nodes.gateway.refusals import table_changed
+from nodes.gateway.services import Services
+from nodes.gateway.shard_reads import IndexUseless, ShardReads
+from nodes.gateway.statements import StalePlan, parts_of
+from nodes.requests import Result, Results, Statement
+from nodes.sql.bound import Bound
+
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+class Execution:
+    """Runs statements for `user` until the tick `deadline`. `past` is as in `Statements.plan`."""
+
+    def __init__(self, gateway: Services, access: Access, user: int, deadline: int, past: int = 0) -> None:
+        self._gateway, self._access, self._user, self._deadline, self._past = gateway, access, user, deadline, past
+
+    async def run(self, bounds: list[Bound]) -> Results:
+        """Returns one result for each statement. Raises StalePlan or a StoreError."""
+        if all(bound.is_direct for bound in bounds):
+            return await self._direct(bounds)
+        results: list[Result | msgspec.Raw] = []
+        size = 0
+        for is_direct, some in groupby(bounds, lambda bound: bound.is_direct):
+            for group in [list(some)] if is_direct else [[bound] for bound in some]:
+                number = len(results)
+                try:
+                    found = await (self._direct(group) if is_direct else self._indirect(number, group[0]))
+                except StoreError as error:
+                    error.info.statement = error.info.statement if len(group) > 1 else number
+                    raise
+                results += _split(found) if isinstance(found, msgspec.Raw) else found
+                size += sum(len(msgspec.msgpack.encode(each)) for each in results[number:]) if len(bounds) > 1 else 0
+                if size > MAX_BYTES:
+                    raise TooLarge(f"the results have over {MAX_BYTES} bytes together: ask for less at once")
+        return results
+
+    async def _direct(self, bounds: list[Bound]) -> Results:
+        rows = await self._access.run(parts_of(bounds), self._deadline)
+        return await self._gateway.statements.merge(bounds, rows, self._user, self._deadline)
+
+    async def _indirect(self, number: int, bound: Bound) -> Results:
+        call, access = bound.call, self._access
+        entries = [] if call is None else [(id, version) for _, id, version in call.entries]
+        reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
+        reads.log = [] if bound.is_explained else None
+        if bound.constraints is not None and isinstance(access, Steps):
+            access.set_constraints(*bound.constraints)
+            await reads.check([check for check in access.deferred if not access.is_deferred(check)])
+        if call is not None:
+            with suppress(IndexUseless):
+                kind = Gathering if call.page is None else Paging
+                result = await kind(self._gateway, reads, number, bound, call, self._past).run()
+                self._gateway.statistics.touched([(int(shard[1:]), each) for (_, shard), each in reads.touched.items()])
+                return [explain.gathered(reads, result) if bound.is_explained else result]
+            self._gateway.statistics.touched(bound.fragments.items())
+        if bound.is_explained:
+            return [await explain.direct(reads, bound)]
+        return await self._direct([bound]) if bound.fragments else [Result()]
+
+    async def in_steps(
+        self,
+        statements: list[Statement],
+        now_us: int,
+        planned: Callable[[list[Bound]], None],
+        bounds: list[Bound] | None = None,
+    ) -> Results:
+        """Runs statements under locks, and plans them again if a table has changed or a write needs pages. `planned`
+        gets each plan before it runs. `bounds` is the first one, if the caller has it."""
+        steps, planner = self._access, self._gateway.statements
+        assert isinstance(steps, Steps), "only steps can be undone"
+        while True:
+            bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
+            planned(bounds)
+            try:
+                if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
+                    return await self._direct(bounds)
+                with steps.as_a_whole():
+                    return await steps.confirming_errors(self.run(bounds), self._deadline)
+            except StalePlan as stale:
+                version = stale.version
+            except TooLarge as error:
+                if not needs_pages(error, statements, bounds) or steps.session.state == OVER:
+                    raise
+                version, statements = -1, in_pages(statements)
+            if version >= 0:
+                await planner.catch_up(version, self._deadline)
+            bounds = None
+
+    async def check_deferred(self) -> None:
+        """Raises ConstraintViolation unless the transaction may commit."""
+        steps = self._access
+        assert isinstance(steps, Steps), "only writes are checked"
+        reads = ShardReads(self._gateway.statements, steps, self._user, self._deadline)
+        try:
+            await steps.confirming_errors(reads.check(steps.deferred), self._deadline)
+        except StalePlan:  # the locks of the statements keep their tables from changing
+            raise table_changed() from None
+
+
+def needs_pages(error: StoreError, statements: list[Statement], bounds: list[Bound]) -> bool:
+    """Returns whether the shards have refused an UPDATE or a DELETE that may succeed page by page."""
+    has_write = any(bound.kind in ("update", "delete") and bound.fragments for bound in bounds)
+    return "changes" in error.info.detail and has_write and not statements[0].in_pages
+
+
+def in_pages(statements: list[Statement]) -> list[Statement]:
+    return [msgspec.structs.replace(each, in_pages=True) for each in statements]

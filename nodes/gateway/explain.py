@@ -1,0 +1,61 @@
+"""Writes the result of EXPLAIN: what each shard was asked, what was gathered, and what PostgreSQL did with it.
+
+EXPLAIN runs a SELECT. For a write it gathers the rows and evaluates the statement, but changes nothing.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from nodes.gateway.shard_reads import ShardReads
+from nodes.gateway.statements import decoded, parts_of
+from nodes.requests import Column, Result
+from nodes.sql.bound import Bound
+from nodes.sql.schema import TEXT, Fragment
+
+COLUMNS = (Column("QUERY PLAN", TEXT),)
+MOST_LINES, MOST_CHARACTERS = 500, 300
+
+
+def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
+    lines = []
+    for reading, pieces, micros in reads.log or ():
+        size = sum(len(piece.packed) for piece in pieces)
+        figures = f"rows={sum(piece.found for piece in pieces)} bytes={size} time={micros / 1000:.3f} ms"
+        lines.append(f"Read {reading.table.name}, {reading.how} ({figures})")
+        fragments = [fragment for own in reading.parts.values() for fragment in own]
+        lines += [
+            f"  {piece.shard}: {_asked(fragment)} (rows={piece.found})"
+            for piece, fragment in zip(pieces, fragments, strict=True)
+        ]
+    rows = msgspec.msgpack.decode(evaluated, type=Result).rows
+    return _result([*lines[:MOST_LINES], "PostgreSQL evaluates the gathered rows", *(f"  {line}" for (line,) in rows)])
+
+
+async def direct(reads: ShardReads, bound: Bound) -> Result:
+    """Explains a statement that the shards run themselves."""
+    counts, title = {}, f"The shards run the {bound.kind.upper()}"
+    if all(fragment.snapshot_sql for fragment in bound.fragments.values()):
+        begun = reads.statements.clock_us()
+        rows = await reads.access.run(parts_of([bound]), reads.deadline)
+        counts = {shard: f" (rows={decoded(each)[0].row_count})" for shard, each in rows.items()}
+        title += f" (time={(reads.statements.clock_us() - begun) / 1000:.3f} ms)"
+    lines = [
+        f"  s{shard}: {_short(each.sql)}{counts.get(f's{shard}', '')}"
+        for shard, each in sorted(bound.fragments.items())
+    ]
+    return _result(
+        [title, *lines, *([f"The gateway merges their rows: {_short(bound.merge.sql)}"] if bound.merge.sql else [])]
+    )
+
+
+def _asked(fragment: Fragment) -> str:
+    return _short(fragment.sql[fragment.condition[0] :].removesuffix("))").strip() or "all rows")
+
+
+def _short(sql: str) -> str:
+    return sql if len(sql) <= MOST_CHARACTERS else f"{sql[:MOST_CHARACTERS]}…"
+
+
+def _result(lines: list[str]) -> Result:
+    return Result(list(COLUMNS), [[line] for line in lines], len(lines))

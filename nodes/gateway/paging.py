@@ -1,0 +1,60 @@
+"""Runs a SELECT for one page of its result (nodes/sql/gather/pages.py)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from nodes.errors import TooLarge
+from nodes.gateway.gathering import GROWTH, Gathering
+from nodes.gateway.shard_reads import Fetched, Piece
+from nodes.mirror.evaluation import Evaluated
+from nodes.requests import MOST_PAGE_ROWS, Result
+from nodes.sql.gather.pages import Cursor, NextRows, read_cursor
+from nodes.sql.gather.steps import Locate
+from nodes.sql.plan import Stored
+
+
+class Paging(Gathering):
+    """A page that is too large is tried again with fewer rows, and the following pages grow back."""
+
+    async def _at_once(self) -> Evaluated:
+        page, stream = self._call.page, self._plan.stream
+        assert page is not None, "the statement asks for a page"
+        assert stream is not None, "its result can be split"
+        self._stream, self._table = stream, self._plan.tables[self._plan.scans[stream.scan].table].table
+        self._last: list[Any] = []
+        self._rows = min(max(page.rows, 1), MOST_PAGE_ROWS)
+        self._may_use_index = True
+        if page.after:
+            cursor = read_cursor(page.after, self._table, stream.order)
+            self._last, self._rows = cursor.last, min(self._rows, 2 * cursor.rows)
+            self._call = msgspec.structs.replace(self._call, values=[*self._call.values[:-1], cursor.now_us])
+        while True:
+            try:
+                return await self._page()
+            except TooLarge:
+                if self._rows == 1 and not self._may_use_index:
+                    raise
+                self._rows, self._may_use_index = max(1, self._rows // GROWTH), False
+
+    async def _page(self) -> Evaluated:
+        stream, scans = self._stream, await self._gather(-1, 0)
+        work = NextRows(self._table, scans[stream.scan].packed, stream.order, self._last, self._on_each_shard)
+        packed, last = await self._reads.compute(work)
+        scans[stream.scan] = Fetched([Piece("", 1, packed, None)])
+        cursor = Cursor(self._table.id, stream.order, last, self._rows, self._call.values[-1])
+        empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else b"")
+        return await self._evaluate(scans, is_last=True, earlier=msgspec.msgpack.encode(empty))
+
+    @property
+    def _on_each_shard(self) -> int:
+        return max(1, self._rows // self._asker.shards)
+
+    def _locate(self, at: int, found: dict[int, Fetched]) -> Locate:
+        locate = super()._locate(at, found)
+        if at == self._stream.scan:
+            locate.order, locate.limit, locate.last = self._stream.order, self._on_each_shard, self._last
+            locate.stored = locate.stored if self._may_use_index else Stored(self._table)
+        return locate

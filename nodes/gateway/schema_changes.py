@@ -1,0 +1,208 @@
+"""Carries out the DDL of a request, including its passes over existing rows (nodes/sql/ddl/planner.py).
+
+    plan ── stage hidden entries ── fill new indexes ── lock, check and copy rows ── commit the new entries
+
+Only the last two steps belong to the request's transaction. The others are transactions of their own, whose effects
+nobody sees. If the change fails, the staged entries are dropped. If that fails too, or the gateway dies, the leader
+of `s0` drops them when the request's time is up.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.errors import StoreError, not_upgraded
+from nodes.gateway.access import Access, Snapshot, Steps
+from nodes.gateway.catalog import Catalog
+from nodes.gateway.locked import NOTHING, run_alone
+from nodes.gateway.refusals import table_changed
+from nodes.gateway.services import Services
+from nodes.gateway.shard_reads import Fetched, ShardReads
+from nodes.gateway.statements import StalePlan
+from nodes.gateway.tasks import Task
+from nodes.mirror.conversion import Convert
+from nodes.mirror.definitions import PlanChange
+from nodes.mirror.evaluation import Evaluated, counter_of
+from nodes.requests import Statement
+from nodes.sql.ddl.fragments import Commit
+from nodes.sql.ddl.passes import Pass
+from nodes.sql.ddl.planner import Request, SchemaChange, has_expired
+from nodes.sql.gather import reads
+from nodes.sql.gather.reads import Asker, Reading, Wanted
+from nodes.sql.gather.rows import Packed
+from nodes.sql.gather.steps import Again
+from nodes.sql.plan import Stored
+from nodes.sql.prepare import KEPT, may_be_stale, permit
+
+PAGE_ROWS = 400  # on each shard; it locks each of them
+CLEAN_UP_TICKS, KNOWN_TICKS = 200, 40
+
+
+class SchemaChanger:
+    """Serves one attempt. Its coroutines raise the StoreError that the client should get."""
+
+    def __init__(self, gateway: Services, statements: list[Statement], user: int, deadline: int, now_us: int) -> None:
+        around = gateway.surroundings
+        self._gateway, self._statements, self._user, self._deadline = gateway, gateway.statements, user, deadline
+        self._is_trusted = all(each.of_program for each in statements)
+        self._asker = Asker(0, around.shards)
+        until = around.clock_ms() + (deadline - around.now + CLEAN_UP_TICKS) * TICK_MS
+        builder = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
+        self._request = Request([each.sql for each in statements], around.shards, now_us, builder)
+        self._has_staged = False
+        self._begun: set[int] = set()  # the tables that passes have begun to write
+        self._done: list[Pass] = []
+
+    async def plan(self, is_current: bool = False) -> SchemaChange:
+        """Reports an error only if this node's catalog is current."""
+        change: SchemaChange | None = None
+        try:
+            change = await self._statements.compute(PlanChange(self._request), self._user, self._deadline)
+        except StoreError as error:
+            if is_current or not may_be_stale(error):
+                raise
+        if change is None:
+            await self._statements.refresh_catalog(self._deadline)
+            return await self.plan(is_current=True)
+        if change.changed and not self._gateway.surroundings.is_upgraded:
+            raise not_upgraded("a schema change")
+        for name in change.changed:
+            permit(name if name.startswith(KEPT) and not self._is_trusted else "", self._user)
+        return change
+
+    async def run(self, change: SchemaChange, steps: Steps) -> None:
+        """Does everything that must come before the commit of `steps`."""
+        while True:
+            version = -1
+            try:
+                if change.stages and steps.session.shards:  # staging would wait for this transaction's own locks
+                    raise table_changed()
+                if change.stages:
+                    await self._stage(change.commit)
+                elif not await steps.confirming_errors(self._run_passes(change.passes, steps), self._deadline):
+                    return await _define(change.commit, self._deadline, steps)
+            except StalePlan as stale:
+                version = stale.version
+            if version >= 0:
+                await self._statements.catch_up(version, self._deadline)
+            change = await self.plan()
+
+    async def wait_until_known(self) -> None:
+        """Lets this node's catalog get the committed change. Otherwise the client's next statement would be planned
+        twice, and its first run would use up values of sequences."""
+        with suppress(StoreError):
+            await self._statements.refresh_catalog(min(self._deadline, self._gateway.surroundings.now + KNOWN_TICKS))
+
+    def clean_up(self) -> None:
+        """Drops the staged entries of an attempt that did not commit, in the background."""
+        if self._has_staged:
+            Task(_drop_staged(self._gateway, self._request.builder), lambda _: None)
+
+    async def _stage(self, commit: Commit) -> None:
+        self._has_staged = True
+        await run_alone(self._gateway, self._user, self._deadline, partial(_define, commit, self._deadline))
+        await self._statements.catch_up(commit.catalog[0].catalog + 1, self._deadline)
+
+    # -- passes
+
+    async def _run_passes(self, passes: list[Pass], steps: Steps) -> bool:
+        """Runs the passes that an earlier plan has not. Returns whether they have changed what must be planned."""
+        counters = dict(self._request.counters)
+        for over in passes:
+            if any(_is_same(over, each) for each in self._done):
+                continue
+            if over.copies and over.target.id in self._begun:
+                raise table_changed()
+            self._begun.add(over.target.id)
+            await self._pass(over, steps)
+            self._done.append(over)
+        return counters != self._request.counters
+
+    async def _pass(self, over: Pass, steps: Steps) -> None:
+        """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
+        counters = [self._request.counters.get(each.name, counter_of(each).first) for each in over.sequences]
+        after: dict[str, list[Any]] = {f"s{shard}": [] for shard in range(1, self._asker.shards + 1)}
+        while after:
+            access = Snapshot(self._gateway.reads, self._user) if over.is_online else steps
+            reading = reads.find(self._asker, Stored(over.source), Wanted(limit=PAGE_ROWS, after=after))
+            (page,) = await self._reads(access).fetch([reading])
+            after = page.rest(over.source, PAGE_ROWS)
+            if page.packed and over.is_online:
+                await run_alone(self._gateway, self._user, self._deadline, partial(self._index, over, page))
+            elif page.packed:
+                found = await self._convert(over, page, counters)
+                await self._reads(access).check(found.checks)
+                if found.steps:
+                    copy = partial(self._copy, over, page, counters, found)
+                    await run_alone(self._gateway, self._user, self._deadline, copy, steps.session.age)
+                counters = found.counters
+        self._request.counters |= {each.name: value for each, value in zip(over.sequences, counters, strict=True)}
+
+    async def _index(self, over: Pass, page: Fetched, steps: Steps) -> None:
+        """Reads the rows of a page again, with a lock on each, and writes their entries."""
+        parts = await self._reads(steps).compute(Again(self._asker, over.source, page.packed))
+        (current,) = await self._reads(steps).fetch([Reading(self._asker, over.source, parts, "by key")])
+        if current.packed:
+            await self._reads(steps).write((await self._convert(over, current, [])).steps)
+
+    async def _copy(self, over: Pass, page: Fetched, counters: list[int], found: Evaluated, steps: Steps) -> None:
+        """Writes a converted page, unless it has the unique key of a row that was copied before."""
+        fetched = await self._reads(steps).fetch(found.concerned)
+        if rivals := [packed for each in fetched for packed in each.packed]:
+            await self._convert(over, page, counters, rivals)
+        await self._reads(steps).write(found.steps)
+
+    async def _convert(self, over: Pass, page: Fetched, counters: list[int], rivals: Packed | None = None) -> Evaluated:
+        work = Convert(self._request, over, page.packed, counters, self._statements.seed(), rivals or [])
+        found: Evaluated = await self._statements.compute(work, self._user, self._deadline)
+        if found.is_stale:
+            raise StalePlan(0)
+        return found
+
+    def _reads(self, access: Access) -> ShardReads:
+        return ShardReads(self._statements, access, self._user, self._deadline)
+
+
+class Sweeper:
+    """Drops the staged entries that their requests have left behind. A unique index would otherwise go on refusing
+    rows, although nobody can see it."""
+
+    def __init__(self, gateway: Services, catalog: Catalog) -> None:
+        self._gateway, self._catalog = gateway, catalog
+        self._due_at = 0
+
+    def tick(self) -> None:
+        around = self._gateway.surroundings
+        if around.now >= self._due_at and around.leader_of("s0") == around.node:
+            expired = [each for each in self._catalog.builders if has_expired(each, around.clock_ms() * 1000)]
+            if expired:
+                self._due_at = around.now + CLEAN_UP_TICKS
+                Task(_drop_staged(self._gateway, around.rng.choice(expired)), lambda _: None)
+
+
+async def _drop_staged(gateway: Services, builder: str) -> None:
+    request, deadline = Request([], gateway.surroundings.shards, 0, builder), gateway.surroundings.now + CLEAN_UP_TICKS
+    while True:
+        await gateway.statements.refresh_catalog(deadline)
+        change: SchemaChange = await gateway.statements.compute(PlanChange(request), 0, deadline)
+        with suppress(StalePlan):
+            return await run_alone(gateway, 0, deadline, partial(_define, change.commit, deadline))
+
+
+async def _define(commit: Commit, deadline: int, steps: Steps) -> None:
+    """`s0` comes last, so that a change which waits for its table does not delay changes of other tables. A shard
+    commits the change of its last step, even of a failed one, so a change that does nothing must reach it too."""
+    parts = {shard: [NOTHING] for shard in steps.session.shards} | commit.parts
+    catalog = {"s0": parts.pop("s0")}
+    for each in (parts, catalog) if parts else (catalog,):
+        await steps.run(each, deadline)
+
+
+def _is_same(one: Pass, other: Pass) -> bool:
+    """Writers maintain an index that is being filled, so only the other passes depend on the table's version."""
+    is_same_table = one.source.id == other.source.id and (one.is_online or one.source.version == other.source.version)
+    is_same_work = (one.copies, len(one.checks)) == (other.copies, len(other.checks))
+    return is_same_table and is_same_work and [each.id for each in one.indexes] == [each.id for each in other.indexes]

@@ -1,0 +1,42 @@
+"""Ends the process that a helper has left behind in the private PostgreSQL.
+
+That process usually notices its closed connection at once. But some of PostgreSQL's loops ignore every signal except
+SIGKILL, which makes the whole server start again. So the process gets some time first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import signal
+from contextlib import suppress
+
+from nodes.helpers.priority import Watched
+
+MOST_S, MOST_CPU_S = 5.0, 1.0  # the process is killed after either
+LOOK_S = 0.25
+
+
+class Backend(Watched):
+    """Stands for a process of the private PostgreSQL. Raises ProcessLookupError if that has already ended."""
+
+    def __init__(self, pid: int) -> None:
+        super().__init__(pid, has_own_session=True)
+        self._handle = os.pidfd_open(pid)  # unlike the pid, this never comes to mean another process
+
+    def abandon(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Kills the process unless it ends soon. Call it once."""
+        self.count_cpu_s()
+        self._look(loop, loop.time() + MOST_S, MOST_CPU_S)
+
+    def _look(self, loop: asyncio.AbstractEventLoop, until: float, cpu_s: float) -> None:
+        ended = select.poll()
+        ended.register(self._handle)
+        if not ended.poll(0) and loop.time() < until and cpu_s > 0:
+            self.lower()
+            loop.call_later(LOOK_S, self._look, loop, until, cpu_s - self.count_cpu_s())
+            return
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self._handle, signal.SIGKILL)
+        os.close(self._handle)

@@ -1,0 +1,44 @@
+"""Decides which lanes are heavy, from the time for which they have used helpers.
+
+Using a helper puts a lane in debt. All debtors together pay back SHARE seconds each second, in equal parts, as in fair
+queueing (Demers, Keshav and Shenker, 1989). So the time that light lanes can use does not grow with their number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+SHARE = 0.5
+EVERY_S = 0.05  # the least time between two payments
+HEAVY_S = 0.25  # a lane with more debt is heavy
+MOST_S = 2.5  # more debt is forgiven, so a lone heavy lane that rests is light again within five seconds
+
+
+class Debts:
+    """Times are in seconds. Debts shrink only when `pay` is called."""
+
+    def __init__(self, now: float) -> None:
+        self._paid_at = now
+        self._debts: dict[Hashable, float] = {}
+
+    def of(self, lane: Hashable) -> float:
+        return self._debts.get(lane, 0.0)
+
+    def is_heavy(self, lane: Hashable) -> bool:
+        return self.of(lane) > HEAVY_S
+
+    def charge(self, lane: Hashable, seconds: float, now: float) -> None:
+        self.pay(now)
+        self._debts[lane] = min(self.of(lane) + seconds, MOST_S)
+
+    def pay(self, now: float) -> None:
+        """Pays for the time since the last payment. A small debtor leaves the rest of its part to the others."""
+        if now - self._paid_at < EVERY_S:
+            return
+        left, self._paid_at = (now - self._paid_at) * SHARE, now
+        debts, self._debts = sorted(self._debts.items(), key=lambda item: item[1]), {}
+        for place, (lane, debt) in enumerate(debts):
+            part = min(debt, left / (len(debts) - place))
+            left -= part
+            if debt > part:
+                self._debts[lane] = debt - part

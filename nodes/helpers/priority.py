@@ -1,0 +1,45 @@
+"""Measures the CPU time of other processes, and takes their priority away. This works on Linux only."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+
+LOWEST = 19
+
+
+class Watched:
+    """Stands for a process, which may end at any time."""
+
+    def __init__(self, pid: int, has_own_session: bool = False) -> None:
+        self.pid = pid
+        self._has_own_session = has_own_session
+        self._counted = 0.0
+        self._is_lowered = self._is_starved = False
+
+    def count_cpu_s(self) -> float:
+        """Returns the CPU seconds since the last call."""
+        before = self._counted
+        with suppress(OSError):
+            self._counted = time.clock_gettime((~self.pid << 3) | 2)  # the clock that clock_getcpuclockid returns
+        return self._counted - before
+
+    def lower(self) -> None:
+        """Linux may schedule a session as a group, and allows only ten changes of groups a second. So this must be
+        called again and again."""
+        if not self._is_lowered:
+            with suppress(BlockingIOError):
+                with suppress(PermissionError, ProcessLookupError, FileNotFoundError):
+                    os.setpriority(os.PRIO_PROCESS, self.pid, LOWEST)
+                    if self._has_own_session:
+                        Path(f"/proc/{self.pid}/autogroup").write_text(str(LOWEST))
+                self._is_lowered = True
+
+    def starve(self) -> None:
+        """Lets every other process preempt it at once. The lowest priority alone lets it finish its time slice."""
+        if not self._is_starved:
+            self._is_starved = True
+            with suppress(PermissionError, ProcessLookupError):
+                os.sched_setscheduler(self.pid, os.SCHED_IDLE, os.sched_param(0))

@@ -1,0 +1,145 @@
+"""Has PostgreSQL analyse a text, and makes its plan from the typed trees that PostgreSQL prints."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
+from nodes.mirror.mirror import Mirror
+from nodes.requests import Column
+from nodes.sql import text, tree
+from nodes.sql.fast.expressions import Untranslatable
+from nodes.sql.fast.statements import KINDS, RELATION, plan_fast
+from nodes.sql.gather.planner import Planner, lean, uses_index
+from nodes.sql.normalize import normalized
+from nodes.sql.plan import Gathered, Plan, Search
+from nodes.sql.prepare import Key
+from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, SKIP_LOCKED, TYPE, ForeignKey, Index, TableDef
+from nodes.sql.tree import Node
+
+TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and this much more for each character
+
+# The plan shows every condition at a plain scan, because the mirror's indexes are not those of the shards.
+_SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin", "memoize", "incremental_sort")
+_PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
+_PRINTING = "BEGIN; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
+_EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
+_TODAY = re.compile(r"'\W*(now|today|tomorrow|yesterday)\b", re.I)  # PostgreSQL reads the clock for such a literal
+
+
+def analyse(mirror: Mirror, key: Key) -> Plan:
+    """Returns the plan for the mirror's catalog. Raises PostgreSQL's error, or NotSupported."""
+    sql, style, in_pages = key
+    given = text.read(sql, style)
+    if given.kind != text.QUERY:
+        listed = _constraints(mirror, given) if given.kind == text.CONSTRAINTS else None
+        return Plan(given.kind, normalized(sql), constraints=listed, is_reusable=listed is None)
+    with positioned(given):
+        loaded = mirror.wanted(text.mentioned(given.sql))
+        mirror.load(loaded)
+        plan, query = _describe(mirror, given.sql)
+    plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not _TODAY.search(sql)
+    table = _plan_fast(mirror, plan, query)
+    if in_pages and plan.kind in ("update", "delete"):
+        plan.fast = None
+    if plan.fast is None or (in_pages and not plan.changed) or _may_use_index(mirror, plan, table):
+        _plan_gathered(mirror, plan, given.sql, loaded, in_pages and not given.is_explained)
+    if given.is_explained:
+        plan.is_explained, plan.changed = True, []
+    return plan
+
+
+@contextmanager
+def positioned(given: text.Text) -> Iterator[None]:
+    """Makes the position of an error refer to the client's text."""
+    try:
+        yield
+    except StoreError as error:
+        if "position" in error.info.detail:
+            error.info.detail["position"] = given.position(error.info.detail["position"])
+        raise
+
+
+def _describe(mirror: Mirror, sql: str) -> tuple[Plan, Node]:
+    connection = mirror.connection
+    connection.send(_PRINTING.format("", "rewritten"))
+    try:
+        described = connection.describe(sql)
+        printed = connection.trees[-1]
+    finally:
+        mirror.roll_back({})
+    if len(printed) > TREE_BYTES + TREE_GROWTH * len(sql):
+        raise TooLarge("this statement grows too much when its views, or its nested BETWEEN and IN, are written out")
+    queries = tree.parse(printed) or []
+    if len(queries) != 1 or queries[0]["commandType"] not in KINDS:
+        raise NotSupported("SELECT INTO: create the table, and then use INSERT … SELECT")
+    parameters = [mirror.type(str(described.param_type(at))) for at in range(described.nparams)]
+    names = [(described.fname(at) or b"").decode() for at in range(described.nfields)]
+    columns = tuple([Column(name, mirror.type(str(described.ftype(at)))) for at, name in enumerate(names)])
+    return Plan(KINDS[queries[0]["commandType"]], "", parameters, columns=columns), queries[0]
+
+
+def _plan_fast(mirror: Mirror, plan: Plan, query: Node) -> TableDef | None:
+    """Sets `plan.fast` if the shards can run the statement, and returns its table."""
+    first = (query["rtable"] or [{}])[0]
+    table = mirror.entry_of(first["relid"]) if first.get("rtekind") == RELATION else None
+    changes = plan.kind != "select" or bool(query["rowMarks"])
+    if table is None or not changes or table.id != CATALOG_TABLE:
+        with suppress(Untranslatable):
+            plan.fast = plan_fast(query, table, mirror.entries, mirror, len(plan.parameters))
+    if plan.fast is not None and table is not None:
+        plan.fast.table = lean(table)
+        plan.entries, plan.changed = [(table.name, table.id, table.version)], [table.name] if changes else []
+    return table
+
+
+def _may_use_index(mirror: Mirror, plan: Plan, table: TableDef | None) -> bool:
+    fast = plan.fast
+    if not isinstance(fast, Search) or table is None or fast.route is None or not mirror.entries.indexes(table):
+        return False
+    return fast.route.depth < len(table.primary_key) and (fast.locking is None or fast.locking.wait != SKIP_LOCKED)
+
+
+def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
+    connection = mirror.connection
+    connection.send(_PRINTING.format(_PLAIN_PLAN, "plan"))
+    try:
+        connection.run(_EXPLAIN + sql)
+        statement = tree.parse(connection.trees[-1])
+    finally:
+        mirror.roll_back({})
+    planner = Planner(Gathered(sql, plan.parameters), mirror.entries, mirror.entry_of, mirror)
+    planner.read(statement, loaded, in_pages)
+    gathered = planner.plan
+    if plan.fast is not None and gathered.stream is None and not uses_index(gathered):
+        return
+    relations = [mirror.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
+    used = [
+        *filter(None, relations),
+        *(each.table for each in gathered.tables),
+        *(each for each, _ in gathered.sequences),
+    ]
+    used += [entry for entry in loaded if entry.kind in (TYPE, DOMAIN)] if not planner.reads_catalogs else []
+    plan.gathered, plan.entries = (
+        gathered,
+        list({each.name: (each.name, each.id, each.version) for each in used}.values()),
+    )
+    plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
+    plan.changed += [entry.name for entry, count in gathered.sequences if count]
+    if planner.reads_catalogs or mirror.sees_catalogs(text.mentioned(sql)):
+        plan.catalog = mirror.entries.version
+
+
+def _constraints(mirror: Mirror, given: text.Text) -> tuple[tuple[str, ...], bool]:
+    """Checks the names in SET CONSTRAINTS. An empty tuple stands for ALL."""
+    names = () if given.listed == ("all",) else given.listed or ()
+    for name in names:
+        details = [each.detail for each in mirror.entries.mentioned([name])]
+        timings = [each.timing for each in details if isinstance(each, Index | ForeignKey)]
+        if not timings:
+            raise BadRequest(f'constraint "{name}" does not exist', sqlstate="42704")
+        if IMMEDIATE in timings and given.sql == "deferred":
+            raise BadRequest(f'constraint "{name}" is not deferrable', sqlstate="42809")
+    return names, given.sql == "deferred"

@@ -1,0 +1,107 @@
+"""Has PostgreSQL apply a schema change to one page of existing rows, which it thereby converts, checks and indexes."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Evaluator
+from nodes.errors import NotSupported
+from nodes.mirror import filling
+from nodes.mirror.definitions import load_concerned, run_ddl, words_of
+from nodes.mirror.evaluation import Evaluated, counters, encoded_steps, setting
+from nodes.mirror.mirror import Mirror
+from nodes.mirror.work import with_mirror
+from nodes.sql.ddl.passes import Pass
+from nodes.sql.ddl.planner import Request
+from nodes.sql.gather import changes, rows
+from nodes.sql.gather.changes import Changed
+from nodes.sql.gather.reads import Asker
+from nodes.sql.gather.rows import Packed, Row
+from nodes.sql.schema import IMMEDIATE, Index, TableDef
+
+
+class Convert(msgspec.Struct, array_like=True, tag="convert"):
+    """Returns the steps that write a page to the new table and the new indexes, and the checks of new foreign keys.
+    `seed` makes hidden keys, and `counters` has the next values of the pass's sequences.
+
+    The engine does not enforce every unique index. So the answer says which rows of the new table are `concerned`, and
+    another run compares the page with these `rivals`.
+    """
+
+    answer: ClassVar[Any] = Evaluated
+
+    request: Request
+    over: Pass
+    packed: Packed
+    counters: list[int]
+    seed: bytes
+    rivals: Packed = []
+
+    def run(self, evaluator: Evaluator) -> Evaluated:
+        return with_mirror(evaluator, 0, self._convert)
+
+    def _convert(self, mirror: Mirror) -> Evaluated:
+        over, source = self.over, self.over.source
+        current = mirror.entries.table(source.name)
+        if current is None or (current.id, current.version) != (source.id, source.version):
+            return Evaluated(is_stale=True)
+        stored = rows.unpack(source, self.packed)
+        try:
+            self._fill_and_change(mirror, stored)
+            (result,) = mirror.connection.run(filling.selection(over.target, over.indexes))
+            taken = counters(mirror, over.sequences) if over.sequences else []
+            self._refuse_older_sequences(mirror)
+            if self.rivals:
+                script, data = filling.filling(over.target, rows.unpack(over.target, self.rivals))
+                mirror.connection.run(f"SELECT txstore_disarm(); SET CONSTRAINTS ALL IMMEDIATE; {script}", [data])
+        finally:
+            mirror.roll_back({source.sql_name: len(stored)})
+            mirror.roll_back()
+        found = filling.found_in(result, over.target, over.indexes, set())
+        if over.target.has_hidden_key and over.copies:
+            filling.number(over.target, found, [], self.seed)
+        elif over.target.has_hidden_key and over.indexes:
+            filling.identify(over.target, found, stored)
+        return self._written(found, taken)
+
+    def _fill_and_change(self, mirror: Mirror, stored: list[Row]) -> None:
+        over, connection = self.over, mirror.connection
+        load_concerned(mirror, words_of(self.request))
+        script, data = filling.filling(over.source, stored) if over.names is None else ("", b"")
+        clock = filling.clock(self.request.now_us)
+        connection.run(f"BEGIN; DISCARD SEQUENCES; SELECT txstore_distrust(); {script}; {clock}", [data])
+        for number, sql in enumerate(self.request.statements):
+            run_ddl(mirror, number, sql)
+        connection.run("SELECT txstore_validate()")
+        if over.names is not None:
+            settings = [f"SELECT {setting(*each)}" for each in zip(over.sequences, self.counters, strict=True)]
+            table = over.source if over.copies else over.target
+            added = [column.older_value for column in table.columns[len(over.source.columns) :]]
+            script, data = filling.filling(table, [row + added for row in stored], over.target.sql_name, over.names)
+            connection.run("; ".join(["SELECT txstore_disarm()", *settings, script]), [data])
+
+    def _refuse_older_sequences(self, mirror: Mirror) -> None:
+        """The mirror does not know which values an existing sequence has given out."""
+        used = mirror.connection.rows("SELECT seqrelid::regclass FROM pg_sequence WHERE txstore_is_used(seqrelid)")
+        for (name,) in used:
+            if all(name != each.sql_name for each in self.over.sequences):
+                raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
+
+    def _written(self, found: list[filling.Found], taken: list[int]) -> Evaluated:
+        over, asker = self.over, Asker(0, self.request.shards)
+        new_rows = Changed(over.target, added=[each.row for each in found])
+        entries = [each.entries(over.target, over.indexes) for each in found]
+        changed = [new_rows] if over.copies else []
+        for at, index in enumerate(over.indexes):
+            own = [entry for each in entries if (entry := each[at]) is not None]
+            changed.append(Changed(index, [] if over.copies else own, own))  # a writer may have added the entry already
+        checks = [check for template in over.checks for check in changes.new_children(template, new_rows)]
+        concerned = [changes.with_same_keys(asker, over.target, each) for each in changed if _is_compared(each.table)]
+        return Evaluated(steps=encoded_steps(asker, changed), concerned=concerned, checks=checks, counters=taken)
+
+
+def _is_compared(entry: TableDef) -> bool:
+    index = entry.detail
+    return isinstance(index, Index) and index.is_unique and (index.timing != IMMEDIATE or not index.is_exact)

@@ -1,0 +1,111 @@
+"""Has PostgreSQL try a schema change in the mirror, and describes the objects before and after it."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Evaluator
+from nodes.errors import BadRequest, StoreError
+from nodes.mirror.analysis import positioned
+from nodes.mirror.connection import string
+from nodes.mirror.filling import clock
+from nodes.mirror.mirror import Mirror, Objects
+from nodes.mirror.work import with_mirror
+from nodes.sql import text
+from nodes.sql.catalog import Entries, closure
+from nodes.sql.ddl.comparison import Trial
+from nodes.sql.ddl.described import Described
+from nodes.sql.ddl.planner import Request, SchemaChange, plan_change, plan_clean_up
+from nodes.sql.schema import FOREIGN_KEY, INDEX, SCHEMA, SEQUENCE, TABLE, TableDef
+
+
+class PlanChange(msgspec.Struct, array_like=True, tag="change"):
+    """Plans the DDL statements of one request together. Without any, it drops the request's staged entries."""
+
+    answer: ClassVar[Any] = SchemaChange
+
+    request: Request
+
+    def run(self, evaluator: Evaluator) -> SchemaChange:
+        return with_mirror(evaluator, 0, self._plan)
+
+    def _plan(self, mirror: Mirror) -> SchemaChange:
+        if not self.request.statements:
+            return plan_clean_up(self.request, mirror.entries)
+        words = words_of(self.request)
+        if "txstore_held" in words:
+            raise BadRequest("permission denied for table txstore_held", sqlstate="42501")
+        while True:
+            names = {entry.name for entry in load_concerned(mirror, words)}
+            try:
+                trial = self._try(mirror, names)
+                # PostgreSQL may have chosen a name that belongs to an entry which the mirror does not hold.
+                others = [each for each in trial.after.values() if each.name not in names]
+                taken = {each.word for each in others if mirror.entries.table(each.name)}
+                if taken <= words:
+                    return plan_change(self.request, mirror.entries, trial, mirror)
+            finally:
+                mirror.roll_back()
+            words |= taken
+
+    def _try(self, mirror: Mirror, names: set[str]) -> Trial:
+        known = objects = mirror.objects()
+        # A table of version 0.2.0 has no entry for the index of its primary key.
+        ids = [id for id, each in known.items() if each.name in names or (each.kind == INDEX and each.table in names)]
+        sequences = ", ".join(["0", *(id for id in ids if known[id].kind == SEQUENCE)])
+        started = f"SELECT setval(seqrelid, seqstart) FROM pg_sequence WHERE seqrelid IN ({sequences})"
+        mirror.connection.run(f"BEGIN; {clock(self.request.now_us)}; {started}")  # so that a RESTART shows
+        before, shard_by = _describe(mirror, known, ids), dict[str, tuple[str, ...]]()
+        for number, sql in enumerate(self.request.statements):
+            given = run_ddl(mirror, number, sql)
+            earlier, objects = objects, mirror.read_objects()
+            if given.listed is not None:
+                shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
+        after = _describe(mirror, objects, [id for id in objects if id in before or id not in known])
+        return Trial(self.request.statements, before, after, shard_by)
+
+
+def words_of(request: Request) -> set[str]:
+    return {word for sql in request.statements for word in text.mentioned(sql)}
+
+
+def load_concerned(mirror: Mirror, words: set[str]) -> list[TableDef]:
+    """Loads and returns everything that DDL with these words may change, together with what that needs."""
+    affected = partial(_affected, mirror.entries, "truncate" in words)
+    concerned = mirror.with_needs(closure(mirror.entries.mentioned(words), affected))
+    mirror.load(concerned)
+    return concerned
+
+
+def _affected(entries: Entries, truncates: bool, entry: TableDef) -> list[TableDef]:
+    """Returns what may change together with an entry: its dependents, its own sequences, and the table of a part."""
+    needs = entries.needs(entry)
+    is_part = entry.kind in (INDEX, SEQUENCE) or (entry.kind == FOREIGN_KEY and truncates)
+    found = [*entries.dependents(entry), *(each for each in needs if each.kind == SEQUENCE), *needs[: int(is_part)]]
+    return [each for each in found if not each.builder and each.kind != SCHEMA]
+
+
+def run_ddl(mirror: Mirror, number: int, sql: str) -> text.Text:
+    try:
+        given = text.read(sql, text.NUMBERED)
+        with positioned(given):
+            mirror.connection.execute(given.sql)
+    except StoreError as error:
+        error.info.statement = number
+        raise
+    return given
+
+
+def _describe(mirror: Mirror, objects: Objects, ids: list[str]) -> dict[str, Described]:
+    values = ", ".join(f"({id}::oid, {string(objects[id].kind)})" for id in ids)
+    rows = mirror.connection.rows(f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v") if ids else []
+    found = {id: msgspec.json.decode(row[0], type=Described) for id, row in zip(ids, rows, strict=True)}
+    for id, each in found.items():
+        each.kind, each.name, each.word, _ = objects[id]
+        tables = [objects[str(other)].name for other in each.tables]
+        others = {objects[str(other)].name for other in each.needs if str(other) in objects}
+        each.needed = tables + sorted(others - {each.name, *tables})
+    return found

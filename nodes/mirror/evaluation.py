@@ -1,0 +1,264 @@
+"""Has PostgreSQL run a statement on gathered rows, and finds out what it changed (docs/architecture/8-sql.md).
+
+    BEGIN ── fill the tables ── the client's own text ── compare the tables with what they held ── ROLLBACK
+
+So an evaluation has no effect, and the gateway may repeat it with more rows.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, ClassVar
+
+import msgspec
+import xxhash
+
+from nodes.core.engine import Evaluator
+from nodes.core.txn.evaluated import MAX_BYTES
+from nodes.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge
+from nodes.json_values import large_as_text
+from nodes.mirror import filling
+from nodes.mirror.connection import Cells, Lost, Result, string
+from nodes.mirror.mirror import Mirror
+from nodes.mirror.work import with_mirror
+from nodes.requests import Column
+from nodes.requests import Result as StatementResult
+from nodes.sql import text, types
+from nodes.sql.bound import Call
+from nodes.sql.gather import changes, rows
+from nodes.sql.gather.changes import Changed, Changes
+from nodes.sql.gather.constraints import Check
+from nodes.sql.gather.reads import Asker, Reading
+from nodes.sql.gather.rows import Packed, Row
+from nodes.sql.plan import Stored
+from nodes.sql.schema import TEXT, Counter, TableDef
+
+MOST_CHANGED_ROWS, MOST_CHANGED_BYTES = 200_000, 40 << 20  # of a statement that cannot run page by page
+
+
+class Evaluated(msgspec.Struct, array_like=True):
+    """Holds what an evaluation found.
+
+    `result` is an encoded Result. `steps` are encoded Parts that write the changes. They, or the `error`, are right
+    unless the `concerned` readings find new rows. `checks` follow the writes. `counters` has the next value of each
+    sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned.
+    """
+
+    result: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"\xc0"))
+    row_count: int = 0
+    steps: list[msgspec.Raw] = []
+    concerned: list[Reading] = []
+    checks: list[Check] = []
+    counters: list[int] = []
+    error: ErrorInfo | None = None
+    is_stale: bool = False
+
+
+class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
+    """Runs a statement on the `rows` of its tables. `counters` has the next value of each of its sequences.
+
+    `seed` is different for each statement, and makes its random numbers and its hidden keys. The result continues the
+    encoded Result `earlier`, if there is one. `past` is as in `with_mirror`. If it `is_dry`, nothing is to be
+    written. With `explains`, the result is PostgreSQL's account of the run.
+    """
+
+    answer: ClassVar[Any] = Evaluated
+
+    asker: Asker
+    call: Call
+    columns: tuple[Column, ...]
+    rows: list[Packed]
+    counters: list[int]
+    seed: bytes
+    earlier: bytes = b""
+    as_json: bool = False
+    is_dry: bool = False
+    explains: bool = False
+    past: int = 0
+
+    def run(self, evaluator: Evaluator) -> Evaluated:
+        return with_mirror(evaluator, self.past, lambda mirror: _Evaluation(mirror, self).run())
+
+
+class _Evaluation:
+    def __init__(self, mirror: Mirror, work: Evaluate) -> None:
+        self._mirror, self._work, self._plan = mirror, work, work.call.plan
+        self._written = [] if work.is_dry else [self._plan.tables[at] for at in self._plan.written]
+        self._rows = [
+            rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
+        ]
+        self._added = MOST_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
+
+    def run(self) -> Evaluated:
+        mirror, plan = self._mirror, self._plan
+        entries = [mirror.entries.table(name) for name, _, _ in self._work.call.entries]
+        if [(each.name, each.id, each.version) for each in entries if each] != self._work.call.entries:
+            return Evaluated(is_stale=True)
+        keys = [mirror.entries.named[each.key.name] for each in plan.references if each.detail.acts]
+        mirror.load([*filter(None, entries), *keys, *mirror.wanted(text.mentioned(plan.sql))])
+        filled = {each.table.sql_name: len(own) for each, own in zip(plan.tables, self._rows, strict=True)}
+        try:
+            found = self._execute()
+        except Lost:
+            raise
+        except StoreError as error:
+            error.info.detail.pop("position", None)
+            found = Evaluated(error=error.info)
+        finally:
+            for stored in (plan.tables[at] for at in plan.written):
+                filled[stored.table.sql_name] += self._added
+            mirror.roll_back(filled)
+        if plan.sequences and mirror.connection.is_open:
+            found.counters = counters(mirror, [sequence for sequence, _ in plan.sequences])
+        if found.error is not None and plan.resolves_conflicts and self._written and mirror.connection.is_open:
+            with suppress(BadRequest, ConstraintViolation):
+                found.concerned = self._rivals(filled)
+        return found
+
+    def _rivals(self, filled: dict[str, int]) -> list[Reading]:
+        """A row that has caused an error might not have been inserted, had PostgreSQL seen the row that it conflicts
+        with. So the statement runs once more, only to list the rows that it wants to insert."""
+        connection, found = self._mirror.connection, list[Reading]()
+        try:
+            self._fill()
+            for at, each in enumerate(self._written):
+                connection.run(f"SELECT txstore_divert({string(each.table.sql_name)}, 'txstore_new{at}')")
+            connection.execute(self._plan.sql, self._params(), MAX_BYTES)
+            for at, each in enumerate(self._written):
+                table = msgspec.structs.replace(each.table, sql_name=f"txstore_new{at}")
+                (result,) = connection.run(f"{filling.selection(table, each.indexes)} LIMIT {MOST_CHANGED_ROWS}")
+                wanted = filling.found_in(result, table, each.indexes, set())
+                if table.has_hidden_key:
+                    filling.number(table, wanted, [], self._work.seed)
+                wanted = [new for new in wanted if None not in rows.key_of(table, new.row)]
+                found += changes.rivals(self._work.asker, self._plan, each, _as_changes(each, [], wanted))
+        finally:
+            self._mirror.roll_back(filled)
+            self._mirror.roll_back()
+        return found
+
+    def _params(self) -> list[str | None]:
+        values = zip(self._plan.parameters, self._work.call.values, strict=False)
+        return [None if value is None else types.printer(type)(value) for type, value in values]
+
+    def _execute(self) -> Evaluated:
+        work, connection = self._work, self._mirror.connection
+        before = self._fill()
+        sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
+        returned, count = connection.execute(sql, self._params(), MAX_BYTES)
+        found = self._result(returned, count)
+        if self._written:
+            changed = self._changes(before)
+            found.concerned = changes.concerned(work.asker, self._plan, changed)
+            found.checks = changes.checks(work.asker, self._plan, changed)
+            found.steps = encoded_steps(work.asker, list(changed.values()))
+        return found
+
+    def _fill(self) -> list[Result]:
+        """Returns the rows of the tables that may be written."""
+        plan, work = self._plan, self._work
+        fills = [filling.filling(each.table, own) for each, own in zip(plan.tables, self._rows, strict=True) if own]
+        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED", *(statement for statement, _ in fills)]
+        script += [filling.selection(each.table, each.indexes) for each in self._written]
+        calls = [f"setseed({xxhash.xxh3_64_intdigest(work.seed) / 2**64})"]
+        calls += [setting(sequence, value) for (sequence, _), value in zip(plan.sequences, work.counters, strict=True)]
+        script += [filling.clock(work.call.values[-1]), *(f"SELECT {call}" for call in calls)]
+        return self._mirror.connection.run("; ".join(script), [data for _, data in fills])
+
+    def _result(self, returned: Cells, count: int) -> Evaluated:
+        work = self._work
+        parsers = (
+            [types.parser(TEXT)] if work.explains else [types.result_parser(column.type) for column in work.columns]
+        )
+        result = (
+            msgspec.msgpack.decode(work.earlier, type=StatementResult)
+            if work.earlier
+            else StatementResult(list(work.columns))
+        )
+        result.rows += [
+            [None if cell is None else parse(cell.decode()) for parse, cell in zip(parsers, row, strict=True)]
+            for row in returned
+        ]
+        result.row_count += count
+        encoded = msgspec.msgpack.encode(large_as_text(result) if work.as_json else result)
+        if len(encoded) > 2 * MAX_BYTES or (work.earlier and len(encoded) > MAX_BYTES):
+            raise TooLarge(f"a result has at most {MAX_BYTES} bytes: ask for less at once")
+        return Evaluated(msgspec.Raw(encoded), result.row_count)
+
+    def _changes(self, before: list[Result]) -> Changes:
+        connection = self._mirror.connection
+        sizes = " + ".join(
+            f"(SELECT coalesce(sum(octet_length(t::text)), 0) FROM {each.table.sql_name} AS t)"
+            for each in self._written
+        )
+        limit = MOST_CHANGED_ROWS + max(map(len, self._rows))
+        guard = f"WHERE (SELECT {sizes}) <= {MOST_CHANGED_BYTES}"
+        queries = [f"{filling.selection(each.table, each.indexes)} {guard} LIMIT {limit}" for each in self._written]
+        after = connection.run("; ".join(queries))
+        size = 0 if any(each.ntuples for each in after) else int(connection.rows(f"SELECT {sizes}")[0][0])
+        if size > MOST_CHANGED_BYTES or any(each.ntuples >= limit for each in after):
+            raise _too_many_changes()
+        found: Changes = {}
+        self._added = 0
+        for at, stored, old, new in zip(self._plan.written, self._written, before, after, strict=False):
+            found |= self._compare(stored, self._rows[at], old, new)
+        return found
+
+    def _compare(self, stored: Stored, gathered: list[Row], before: Result, after: Result) -> Changes:
+        """A changed row has another place in its table."""
+        table = stored.table
+        removed = filling.found_in(before, table, stored.indexes, filling.places_in(after))
+        added = filling.found_in(after, table, stored.indexes, filling.places_in(before))
+        self._added += len(added)
+        if table.has_hidden_key:
+            filling.identify(table, removed, gathered)
+            filling.number(table, added, [each.row[table.primary_key[0]] for each in removed], self._work.seed)
+        return _as_changes(stored, removed, added)
+
+
+def _as_changes(stored: Stored, removed: list[filling.Found], added: list[filling.Found]) -> Changes:
+    table = stored.table
+    found = {table.id: Changed(table, [each.row for each in removed], [each.row for each in added])}
+    old, new = ([each.entries(table, stored.indexes) for each in some] for some in (removed, added))
+    for at, index in enumerate(stored.indexes):
+        gone, come = ([tuple(entry) for each in some if (entry := each[at]) is not None] for some in (old, new))
+        same = set(gone) & set(come)
+        found[index.id] = Changed(index, *([list(each) for each in some if each not in same] for some in (gone, come)))
+    return found
+
+
+def encoded_steps(asker: Asker, changed: list[Changed]) -> list[msgspec.Raw]:
+    """The gateway decodes one step at a time, so that its event loop is never busy for long."""
+    steps = [msgspec.msgpack.encode(step) for step in changes.steps(asker, changed)]
+    if sum(map(len, steps)) > MOST_CHANGED_BYTES:
+        raise _too_many_changes()
+    return [msgspec.Raw(step) for step in steps]
+
+
+def _too_many_changes() -> TooLarge:
+    words = f"this statement cannot run page by page, so it may change {MOST_CHANGED_ROWS} rows or"
+    return TooLarge(f"{words} {MOST_CHANGED_BYTES >> 20} MiB at most: split it into several statements")
+
+
+def setting(sequence: TableDef, value: int) -> str:
+    """Returns the call that makes `value` the next one of a sequence, or that exhausts the sequence."""
+    counter = counter_of(sequence)
+    is_called = value != counter.first and counter.least <= value - counter.increment <= counter.most
+    last = value - counter.increment * is_called
+    within = min(max(last, counter.least), counter.most)
+    return f"setval({string(sequence.sql_name)}, {within}, {is_called or within != last})"
+
+
+def counters(mirror: Mirror, sequences: list[TableDef]) -> list[int]:
+    """Returns the next value of each sequence."""
+    state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
+    state += " FROM pg_get_sequence_data({0})"
+    query = " UNION ALL ".join(state.format(string(each.sql_name)) for each in sequences)
+    states = zip(sequences, mirror.connection.rows(query), strict=True)
+    values = [int(last) + counter_of(each).increment * (is_called == "t") for each, (last, is_called) in states]
+    return [min(max(value, -(1 << 63)), (1 << 63) - 1) for value in values]
+
+
+def counter_of(sequence: TableDef) -> Counter:
+    assert isinstance(sequence.detail, Counter), "the entry is a sequence"
+    return sequence.detail

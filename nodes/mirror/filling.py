@@ -1,0 +1,123 @@
+"""Moves rows into the mirror's tables, and reads them back together with their index entries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from nodes.mirror.connection import Result, string
+from nodes.requests import Value
+from nodes.sql import types
+from nodes.sql.gather import indexes
+from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.schema import BYTEA, TableDef, quote
+from nodes.sql.values import moments
+
+ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
+
+_ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"})
+
+
+class Found(NamedTuple):
+    """Holds a row with all columns of its table. `keys` has the values of each index's keys, or None if a partial
+    index leaves the row out."""
+
+    row: Row
+    keys: list[list[Value] | None]
+
+    def entries(self, table: TableDef, listed: Sequence[TableDef]) -> list[Row | None]:
+        key = key_of(table, self.row)
+        return [
+            None if own is None else indexes.entry(index, own, key)
+            for index, own in zip(listed, self.keys, strict=True)
+        ]
+
+
+def clock(now_us: int) -> str:
+    """Returns the statement that sets the time which `now()` shows."""
+    return f"SET LOCAL txstore.now = {string(moments.to_iso(now_us))}"
+
+
+def filling(
+    table: TableDef, rows: Sequence[Row], sql_name: str = "", names: dict[int, str] | None = None
+) -> tuple[str, bytes]:
+    """Returns the statements that fill in the rows, and the data for their COPY. By default they go to the table's
+    own mirror. Otherwise `names` maps the positions of columns to their names in the table `sql_name`."""
+    if names is None:
+        names = {at: table.columns[at].name for at in table.visible if not table.columns[at].is_generated}
+    sql_name = sql_name or table.sql_name
+    printed = [_printed(table.columns[at].type, [row[at] for row in rows]) for at in names]
+    data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
+    listed = f" ({', '.join(map(quote, names.values()))})" if names else ""
+    return f"COPY {sql_name}{listed} FROM STDIN" + (
+        f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
+    ), data.encode()
+
+
+def _printed(type: str, values: list[Value]) -> list[str]:
+    to_text: Callable[[Value], str] = types.printer(type)
+    if type in types.NATIVE.values() and type not in (*types.TEXTS, BYTEA):
+        return ["\\N" if value is None else to_text(value) for value in values]
+    texts = [value if value is None else to_text(value) for value in values]
+    return [
+        "\\N" if text is None else text if text.isprintable() and "\\" not in text else text.translate(_ESCAPES)
+        for text in texts
+    ]
+
+
+def selection(table: TableDef, listed: Sequence[TableDef]) -> str:
+    """Returns the query for all rows of the table's mirror, each with its place and its keys in these indexes."""
+    items = ["ctid", *(quote(table.columns[at].name) for at in table.visible)]
+    for index in map(indexes.detail_of, listed):
+        computed = [key.expression for key in index.keys if key.column < 0]
+        if index.condition:
+            items += [
+                f"({index.condition}) IS TRUE",
+                *(f"CASE WHEN {index.condition} THEN {each} END" for each in computed),
+            ]
+        else:
+            items += computed
+    return f"SELECT {', '.join(items)} FROM {table.sql_name}"
+
+
+def found_in(result: Result, table: TableDef, listed: Sequence[TableDef], skipped: set[bytes | None]) -> list[Found]:
+    """Converts the result of a `selection`, except for the rows at the `skipped` places. Hidden columns are NULL."""
+    get = result.get_value
+    numbers = [at for at in range(result.ntuples) if get(at, 0) not in skipped]
+    places = iter(range(1, result.nfields))
+
+    def column(type: str) -> list[Value]:
+        place, parse = next(places), types.parser(type)
+        return [None if (cell := get(at, place)) is None else parse(cell.decode()) for at in numbers]
+
+    columns = [[None] * len(numbers) if each.is_hidden else column(each.type) for each in table.columns]
+    keys = []
+    for index in map(indexes.detail_of, listed):
+        holds = column("BOOLEAN") if index.condition else [True] * len(numbers)
+        values = [columns[key.column] if key.column >= 0 else column(key.type) for key in index.keys]
+        keys.append([own if is_held else None for is_held, *own in zip(holds, *values, strict=True)])
+    return [Found(list(row), [each[at] for each in keys]) for at, row in enumerate(zip(*columns, strict=True))]
+
+
+def places_in(result: Result) -> set[bytes | None]:
+    return {result.get_value(at, 0) for at in range(result.ntuples)}
+
+
+def identify(table: TableDef, found: list[Found], stored: Sequence[Row]) -> None:
+    """Gives rows their hidden keys, which PostgreSQL does not have. Rows with the same values are interchangeable."""
+    (place,), visible = table.primary_key, table.visible
+    keys: dict[str, list[Value]] = {}
+    for row in stored:
+        keys.setdefault(_content(row, visible), []).append(row[place])
+    for each in found:
+        each.row[place] = keys[_content(each.row, visible)].pop()
+
+
+def _content(row: Row, visible: list[int]) -> str:
+    return repr([int(row[at]) if row[at] is True or row[at] is False else row[at] for at in visible])
+
+
+def number(table: TableDef, found: list[Found], free: list[Value], prefix: bytes) -> None:
+    """Gives new rows hidden keys: first the `free` ones, and then new ones that begin with `prefix`."""
+    for at, each in enumerate(found):
+        each.row[table.primary_key[0]] = free[at] if at < len(free) else prefix + at.to_bytes(3, "big")

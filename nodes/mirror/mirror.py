@@ -1,0 +1,223 @@
+"""Keeps a database of the private PostgreSQL in step with the catalog.
+
+The database is only a cache. It gets an entry when a statement needs it, and loses the entry when that has changed. So
+neither the number of tables nor the history of the schema makes a statement or a start slower.
+
+*Invariants*: between two tasks every table is empty. Everything that the database holds is as the catalog says.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import xxhash
+
+from nodes.mirror.connection import Connection, string
+from nodes.sql import types
+from nodes.sql.catalog import Entries, closure
+from nodes.sql.ddl.described import name_in_catalog
+from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TableDef
+
+FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
+LOADED_AT_ONCE = 100  # a transaction of PostgreSQL can lock only so many tables
+MOST_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
+MOST_DEAD_ENTRIES = 300
+
+_SEES_CATALOGS = re.compile(r"pg_\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description")
+_CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
+
+
+class Held(NamedTuple):
+    """Describes an entry that the database holds, so that it can be dropped when the catalog no longer has it."""
+
+    digest: str
+    kind: str
+    sql_name: str
+    needs: list[str]
+
+
+class Object(NamedTuple):
+    """Describes an object of the database. `name` is as in the catalog, and `table` owns an index or a foreign key."""
+
+    kind: str
+    name: str
+    word: str
+    table: str
+
+
+Objects = dict[str, Object]  # by PostgreSQL's id
+
+
+class Mirror:
+    """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.entries = Entries()
+        self._held = {name: Held(*json.loads(held)) for name, held in connection.rows("TABLE txstore_held")}
+        self._objects: Objects | None = None
+        self._names: dict[tuple[str, str], str] = {}
+        self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._held.values()), MOST_DEAD_ROWS))
+        self._dead_entries = 0
+
+    # -- following the catalog
+
+    def follow(self, entries: Entries) -> None:
+        """Drops what differs from `entries`, which must not change until the next call."""
+        self.entries = entries
+        stale = {name for name, held in self._held.items() if held.digest != _digest(entries.table(name))}
+        names = sorted(self._dropped_with(stale), key=lambda name: self._held[name].kind == SEQUENCE) if stale else []
+        drops = [self._held[name] for name in names if self._held[name].kind not in (INDEX, FOREIGN_KEY)]
+        script = [f"DROP {held.kind} IF EXISTS {held.sql_name} CASCADE" for held in drops]
+        if names:
+            self._commit(
+                [f"UPDATE txstore_held SET held = jsonb_set(held, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
+            )
+            for at in range(0, len(script), LOADED_AT_ONCE):
+                self._commit(script[at : at + LOADED_AT_ONCE])
+            self._commit([f"DELETE FROM txstore_held WHERE name IN ({_list(names)})"])
+        for name in names:
+            del self._dead_rows[self._held.pop(name).sql_name]
+
+    def _dropped_with(self, stale: set[str]) -> set[str]:
+        """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
+        sequences that a table needs may be its own."""
+        held, dependents = self._held, dict[str, list[str]]()
+        for name, each in held.items():
+            for need in each.needs:
+                dependents.setdefault(need, []).append(name)
+        parts = [held[name] for name in stale if held[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE)]
+        left = [*stale, *(need for part in parts for need in part.needs[:1] if need in held)]
+        found = set[str]()
+        while left:
+            if (name := left.pop()) not in found:
+                found.add(name)
+                left += dependents.get(name, [])
+                left += [need for need in held[name].needs if need in held and held[need].kind == SEQUENCE]
+        return found
+
+    def wanted(self, words: set[str]) -> list[TableDef]:
+        """Returns the entries that a statement with these words may refer to."""
+        if self.sees_catalogs(words):
+            return [entry for entry in self.entries.named.values() if not entry.builder]
+        return self.with_needs(self.entries.mentioned(words))
+
+    def sees_catalogs(self, words: set[str]) -> bool:
+        return any(map(_SEES_CATALOGS.fullmatch, words))
+
+    def with_needs(self, entries: list[TableDef]) -> list[TableDef]:
+        return closure(entries, lambda entry: [*self.entries.needs(entry), *self.entries.parts(entry)])
+
+    def load(self, entries: Iterable[TableDef]) -> None:
+        """Creates the entries, after those that they need."""
+        missing: dict[str, TableDef] = {}
+
+        def add(entry: TableDef, path: tuple[str, ...]) -> None:
+            if entry.name not in path and entry.name not in missing:
+                for need in self.entries.needs(entry) if entry.name not in self._held else ():
+                    add(need, (*path, entry.name))
+                if entry.name not in self._held:
+                    missing[entry.name] = entry
+                for part in self.entries.parts(entry):
+                    add(part, (entry.name,))
+
+        for entry in entries:
+            add(entry, ())
+        listed = list(missing.values())
+        for at in range(0, len(listed), LOADED_AT_ONCE):
+            self._create(listed[at : at + LOADED_AT_ONCE])
+
+    def _create(self, entries: list[TableDef]) -> None:
+        held = {each.name: Held(_digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
+        rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())
+        disarm = ["SELECT txstore_disarm()"] if any(each.kind == FOREIGN_KEY for each in entries) else []
+        self._commit([*(each.script for each in entries), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
+        self._held |= held
+
+    def _commit(self, statements: list[str]) -> None:
+        self._objects = None
+        self._dead_entries += len(statements)
+        self.connection.run(";\n".join(statements))
+
+    # -- cleaning up
+
+    def roll_back(self, filled: dict[str, int] | None = None) -> None:
+        """Ends the transaction, which has `filled` this many rows into each table, or else has changed the schema."""
+        if not self.connection.is_open:
+            return
+        self.connection.send("ROLLBACK")
+        self._dead_rows.update(filled or {})
+        self._dead_entries += 10 if filled is None else 0
+        for name in [name for name in filled or () if self._dead_rows[name] > MOST_DEAD_ROWS]:
+            del self._dead_rows[name]
+            self._dead_entries += 1
+            self.connection.send(f"VACUUM {name}")
+            # Without statistics, PostgreSQL plans as it does for a new table.
+            self.connection.send(
+                "SELECT pg_clear_relation_stats(nspname, relname) FROM pg_class JOIN pg_namespace AS n"
+                f" ON n.oid = relnamespace WHERE pg_class.oid = {string(name)}::regclass"
+            )
+        if self._dead_entries > MOST_DEAD_ENTRIES:
+            self._dead_entries = 0
+            self.connection.send(f"VACUUM {_CATALOGS}, txstore_held")
+
+    # -- ids
+
+    def objects(self) -> Objects:
+        if self._objects is None:
+            self._objects = self.read_objects()
+        return self._objects
+
+    def read_objects(self) -> Objects:
+        """Lists them in the order of their creation, in which new entries then get their ids."""
+        rows = self.connection.rows("TABLE txstore_objects ORDER BY id")
+        names = {id: name_in_catalog(kind, schema, word) for id, kind, schema, word, _ in rows}
+        return {
+            id: Object(kind, f"{names[owner]}/{word}" if kind == FOREIGN_KEY else names[id], word, names.get(owner, ""))
+            for id, kind, _, word, owner in rows
+        }
+
+    def entry_of(self, id: str) -> TableDef | None:
+        found = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
+        return None if found is None else self.entries.table(found.name)
+
+    def operator(self, id: str) -> str:
+        return self._name("SELECT oprname FROM pg_operator WHERE oid = ", id)
+
+    def function(self, id: str) -> str:
+        return self._name("SELECT proname FROM pg_proc WHERE oid = ", id)
+
+    def type(self, id: str) -> str:
+        """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
+        if int(id) in types.NATIVE:
+            return types.NATIVE[int(id)]
+        found = self._name(_TYPE, id)
+        base, is_array, name = found.split(" ", 2)
+        name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
+        return f"{name}[]" if is_array == "t" else name
+
+    def is_enum(self, id: str) -> bool:
+        return self._name("SELECT typtype FROM pg_type WHERE oid = ", id) == "e"
+
+    def _name(self, query: str, id: str) -> str:
+        if (query, id) not in self._names or (query is _TYPE and int(id) >= FIRST_USER_ID):
+            self._names[query, id] = self.connection.rows(f"{query}{int(id)}")[0][0]
+        return self._names[query, id]
+
+
+_TYPE = """SELECT concat_ws(' ', e::oid, e <> t.oid, format_type(e, NULL)) FROM pg_type AS given
+    JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
+    pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
+    WHERE given.oid = """
+
+
+def _digest(entry: TableDef | None) -> str:
+    return "none" if entry is None else xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{entry.script}".encode())
+
+
+def _list(names: list[str]) -> str:
+    return ", ".join(map(string, names))

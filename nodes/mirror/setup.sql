@@ -1,0 +1,251 @@
+-- Prepares the database from which each helper's database is copied (server.py).
+-- Our own objects are in pg_catalog, so that tools do not show them.
+
+CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
+GRANT CREATE ON SCHEMA public TO txstore;
+
+-- These functions could run hidden statements, change the session, affect other sessions, or keep state in the server.
+DO $$ DECLARE each regprocedure; BEGIN
+    FOR each IN SELECT oid FROM pg_proc WHERE proname ~ ('^(set_config|currval|lastval|lo_.*|loread|lowrite|ts_stat'
+        '|ts_rewrite|(query|table|cursor|schema|database)_to_xml.*|pg_(try_)?advisory_.*|pg_notify|pg_export_snapshot'
+        '|pg_(cancel|terminate)_backend|pg_logical_.*|pg_(restore|clear)_attribute_stats|pg_restore_relation_stats'
+        '|brin_.*summarize.*|gin_clean_pending_list|pg_stat_get_(backend_)?activity|pg_nextoid)$')
+    LOOP EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', each); END LOOP;
+END $$;
+
+-- The clock shows the time of txstore's transaction. It is NULL while stored rows are filled in, so that a CHECK which
+-- they once passed cannot refuse them now.
+DO $$ DECLARE name text; type text; BEGIN
+    FOREACH name IN ARRAY '{now, transaction_timestamp, statement_timestamp}'::text[] LOOP
+        EXECUTE format('ALTER FUNCTION %I RENAME TO %I', name, 'txstore_real_' || name);
+    END LOOP;
+    FOR name, type IN VALUES ('now', 'timestamptz'), ('transaction_timestamp', 'timestamptz'),
+        ('statement_timestamp', 'timestamptz'), ('current_timestamp', 'timestamptz'), ('current_date', 'date'),
+        ('current_time', 'timetz'), ('localtimestamp', 'timestamp'), ('localtime', 'time')
+    LOOP
+        EXECUTE format($f$CREATE FUNCTION pg_catalog.%I() RETURNS %s STABLE LANGUAGE plpgsql AS
+            'BEGIN RETURN nullif(current_setting(''txstore.now'', true), '''')::timestamptz; END'$f$, name, type);
+        CONTINUE WHEN name !~ '^(current_time|localtime)';
+        EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(int) RETURNS %2$s STABLE LANGUAGE sql RETURN %2$I(%1$I(), $1)',
+            name, type);
+    END LOOP;
+END $$;
+
+CREATE TABLE pg_catalog.txstore_held (name text PRIMARY KEY, held jsonb NOT NULL);
+ALTER TABLE pg_catalog.txstore_held OWNER TO txstore;
+
+-- Takes over a database. Returns false if the session of a helper that was killed is still working in it.
+-- Every function with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
+CREATE FUNCTION pg_catalog.txstore_claim() RETURNS bool SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
+    PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename = 'txstore';
+    PERFORM pg_advisory_lock(0);
+    IF NOT has_database_privilege('txstore', current_database(), 'CREATE') THEN
+        EXECUTE format('GRANT CREATE ON DATABASE %1$I TO txstore; REVOKE TEMPORARY ON DATABASE %1$I FROM PUBLIC',
+            current_database());
+    END IF;
+    RETURN true;
+EXCEPTION WHEN lock_not_available THEN RETURN false;
+END $$;
+
+-- txstore checks foreign keys, because the mirror lacks most rows. PostgreSQL only carries out their actions.
+CREATE FUNCTION pg_catalog.txstore_disarm() RETURNS void SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE each record; BEGIN
+    FOR each IN SELECT tgrelid::regclass, tgname FROM pg_trigger
+        WHERE tgenabled <> 'D' AND tgfoid::regproc::text ~ 'RI_FKey_(check|noaction)'
+    LOOP EXECUTE format('ALTER TABLE %s DISABLE TRIGGER %I', each.tgrelid, each.tgname); END LOOP;
+END $$;
+
+-- Keeps ALTER TABLE from checking the existing foreign keys again.
+CREATE FUNCTION pg_catalog.txstore_distrust() RETURNS void SECURITY DEFINER LANGUAGE sql
+    SET search_path = pg_catalog, pg_temp AS
+    $$ UPDATE pg_constraint SET convalidated = false WHERE contype = 'f' AND oid >= 16384 $$;
+
+-- Checks the rows against the constraints that were added as NOT VALID. txstore checks foreign keys itself.
+CREATE FUNCTION pg_catalog.txstore_validate() RETURNS void LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
+    FOR each IN SELECT conrelid::regclass, conname FROM pg_constraint
+        WHERE oid >= 16384 AND conrelid <> 0 AND contype IN ('c', 'n') AND NOT convalidated
+    LOOP EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', each.conrelid, each.conname); END LOOP;
+END $$;
+
+-- Drops the CHECK and NOT NULL constraints of a table, for rows that are older than they are.
+CREATE FUNCTION pg_catalog.txstore_relax(target regclass) RETURNS void LANGUAGE plpgsql AS $$ DECLARE each name; BEGIN
+    FOR each IN SELECT conname FROM pg_constraint WHERE conrelid = target AND (contype = 'c' OR contype = 'n'
+        AND (SELECT attidentity = '' FROM pg_attribute WHERE attrelid = target AND attnum = conkey[1]))
+    LOOP EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', target, each); END LOOP;
+END $$;
+
+-- Until the rollback, the rows that are meant for a table go to the table `instead`, which has no constraints.
+CREATE FUNCTION pg_catalog.txstore_divert(target regclass, instead text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+    EXECUTE format('CREATE TABLE %I AS TABLE %s WITH NO DATA', instead, target);
+    EXECUTE format('CREATE TRIGGER divert BEFORE INSERT ON %s FOR EACH ROW EXECUTE FUNCTION txstore_diverted(%L)',
+        target, instead);
+END $$;
+CREATE FUNCTION pg_catalog.txstore_diverted() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    EXECUTE format('INSERT INTO %I SELECT $1.*', TG_ARGV[0]) USING NEW;
+    RETURN NULL;
+END $$;
+
+CREATE VIEW pg_catalog.txstore_objects (id, kind, schema, word, owner) AS
+    SELECT o.id, o.kind, nspname, o.word, o.owner FROM (
+        SELECT oid, CASE relkind WHEN 'r' THEN 'table' WHEN 'i' THEN 'index' WHEN 'S' THEN 'sequence'
+            WHEN 'v' THEN 'view' ELSE 'other' END, relnamespace, relname,
+            (SELECT indrelid FROM pg_index WHERE indexrelid = pg_class.oid)
+        FROM pg_class WHERE oid >= 16384 AND relkind <> 'c'
+        UNION ALL SELECT oid, 'foreign key', connamespace, conname, conrelid
+        FROM pg_constraint WHERE oid >= 16384 AND contype = 'f'
+        UNION ALL SELECT oid, CASE typtype WHEN 'd' THEN 'domain' WHEN 'e' THEN 'type' WHEN 'c' THEN 'type'
+            ELSE 'other' END, typnamespace, typname, 0
+        FROM pg_type WHERE oid >= 16384 AND typcategory <> 'A' AND typrelid = 0 OR oid >= 16384 AND typtype = 'd'
+            OR oid >= 16384 AND typrelid <> 0 AND (SELECT relkind FROM pg_class WHERE oid = typrelid) = 'c'
+        UNION ALL SELECT oid, 'schema', oid, nspname, 0 FROM pg_namespace WHERE oid >= 16384
+    ) AS o (id, kind, namespace, word, owner) JOIN pg_namespace ON pg_namespace.oid = namespace
+    WHERE nspname !~ '^pg_(catalog|toast)';
+GRANT SELECT ON pg_catalog.txstore_objects TO txstore;
+
+CREATE FUNCTION pg_catalog.txstore_comment(target text, comment text) RETURNS text LANGUAGE sql
+    RETURN coalesce('; COMMENT ON ' || target || ' IS ' || quote_literal(comment), '');
+
+-- Returns the last value that a sequence gave to this session. With CACHE, its own state is ahead of that.
+CREATE FUNCTION pg_catalog.txstore_last_value(id regclass) RETURNS int8 LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    RETURN currval(id); EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN 0;
+END $$;
+
+-- Returns whether a sequence has given a value to this session since DISCARD SEQUENCES.
+CREATE FUNCTION pg_catalog.txstore_is_used(id regclass) RETURNS bool LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    RETURN currval(id) IS NOT NULL; EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN false;
+END $$;
+
+-- Returns the columns of a table or a composite type, each with its part of the CREATE statement.
+CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json LANGUAGE plpgsql AS $$ BEGIN RETURN (
+    SELECT coalesce(json_agg(json_build_object(
+        'number', attnum, 'name', attname, 'type', pg_basetype(atttypid)::oid::int8, 'not_null', attnotnull,
+        'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
+        'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,
+        'before', attmissingval::text, 'comment', txstore_comment(
+            format('COLUMN %s.%I', attrelid::regclass, attname), col_description(attrelid, attnum)),
+        'sql', concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
+            CASE WHEN attcollation NOT IN (0, 100) THEN 'COLLATE ' || attcollation::regcollation END,
+            CASE WHEN attidentity <> '' THEN (
+                SELECT format('GENERATED %s AS IDENTITY (SEQUENCE NAME %s)',
+                    CASE attidentity WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END, objid::regclass)
+                FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = attrelid AND refobjsubid = attnum
+                    AND deptype = 'i' AND classid = 'pg_class'::regclass)
+            WHEN attgenerated <> '' THEN format('GENERATED ALWAYS AS (%s) %s', pg_get_expr(adbin, adrelid),
+                CASE attgenerated WHEN 's' THEN 'STORED' ELSE 'VIRTUAL' END)
+            ELSE 'DEFAULT (' || pg_get_expr(adbin, adrelid) || ')' END,
+            (SELECT format('CONSTRAINT %I NOT NULL', conname) FROM pg_constraint
+                WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum))) ORDER BY attnum), '[]')
+    FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+    WHERE attrelid = id AND attnum > 0 AND NOT attisdropped); END $$;
+
+-- Returns the ids of the objects that must exist before this one.
+CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json LANGUAGE plpgsql AS $$ BEGIN RETURN (
+    WITH own (class, id) AS (
+        VALUES ('pg_class'::regclass, id), ('pg_type'::regclass, id)
+        UNION ALL SELECT 'pg_class'::regclass, typrelid FROM pg_type WHERE oid = id
+        UNION ALL SELECT 'pg_attrdef'::regclass, oid FROM pg_attrdef WHERE adrelid = id
+        UNION ALL SELECT 'pg_constraint'::regclass, oid FROM pg_constraint WHERE conrelid = id AND contype = 'c'
+        UNION ALL SELECT 'pg_constraint'::regclass, oid FROM pg_constraint WHERE contypid = id
+        UNION ALL SELECT 'pg_rewrite'::regclass, oid FROM pg_rewrite WHERE ev_class = id)
+    SELECT coalesce(json_agg(DISTINCT needed::int8), '[]') FROM own, LATERAL (
+        SELECT refobjid FROM pg_depend WHERE classid = own.class AND objid = own.id AND deptype IN ('n', 'i')
+            AND refobjid >= 16384 OFFSET 0) AS found,
+        unnest(ARRAY[refobjid] || (SELECT ARRAY[typrelid, typelem, (SELECT typrelid FROM pg_type AS e
+            WHERE e.oid = t.typelem)] FROM pg_type AS t WHERE t.oid = refobjid)) AS needed
+    WHERE needed IS NOT NULL); END $$;
+
+-- Describes an object for nodes/sql/ddl/described.py. `refused` names a feature of it that txstore does not have.
+-- Planning its queries again for each object would take longer than running them.
+CREATE FUNCTION pg_catalog.txstore_describe(id oid, kind text) RETURNS json LANGUAGE plpgsql
+    SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$
+DECLARE name text := id::regclass; BEGIN
+IF kind = 'table' THEN RETURN (
+    SELECT json_build_object('sql_name', name, 'file', relfilenode::int8, 'columns', txstore_columns(id),
+        'needs', txstore_needs(id),
+        'refused', CASE WHEN relhassubclass OR relispartition OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id)
+            THEN 'inheritance' WHEN relrowsecurity THEN 'row security' WHEN reloftype <> 0 THEN 'a typed table'
+            WHEN relpersistence <> 'p' THEN 'a temporary or unlogged table'
+            WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
+            ELSE '' END,
+        'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', conbin,
+            'sql', format('CONSTRAINT %I CHECK (%s)', conname, pg_get_expr(conbin, conrelid))) ORDER BY conname), '[]')
+            FROM pg_constraint WHERE conrelid = id AND contype = 'c'),
+        'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || (
+            SELECT coalesce(string_agg(format('; ALTER SEQUENCE %s OWNED BY %s.%I', objid::regclass, name, attname), ''
+                ORDER BY attnum), '')
+            FROM pg_depend JOIN pg_sequence ON seqrelid = objid
+                JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
+            WHERE refclassid = 'pg_class'::regclass AND refobjid = id AND deptype = 'a'))
+    FROM pg_class WHERE oid = id);
+ELSIF kind = 'index' THEN RETURN (
+    SELECT json_build_object('sql_name', name, 'tables', ARRAY[indrelid::int8], 'needs', txstore_needs(id),
+        'refused', CASE WHEN indisexclusion THEN 'an exclusion constraint' ELSE '' END,
+        'is_unique', indisunique, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
+        'timing', coalesce(condeferrable::int + condeferred::int, 0), 'tree', indexprs, 'condition_tree', indpred,
+        'condition', coalesce(pg_get_expr(indpred, indrelid), ''),
+        'keys', (SELECT coalesce(json_agg(json_build_object('number', indkey[n - 1],
+            'sql', pg_get_indexdef(id, n, false), 'type', pg_basetype(coalesce((SELECT atttypid FROM pg_attribute
+                WHERE attrelid = indrelid AND attnum = indkey[n - 1]), (SELECT atttypid FROM pg_attribute
+                WHERE attrelid = id AND attnum = n)))::oid::int8) ORDER BY n), '[]')
+            FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash')),
+        'script', CASE WHEN conname IS NULL THEN pg_get_indexdef(id) ELSE format('ALTER TABLE %s ADD CONSTRAINT %I %s',
+            indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END
+            || txstore_comment('INDEX ' || name, obj_description(id, 'pg_class')))
+    FROM pg_index JOIN pg_class ON pg_class.oid = id JOIN pg_am ON pg_am.oid = relam
+        LEFT JOIN pg_constraint AS c ON conrelid = indrelid AND conindid = id AND contype IN ('p', 'u')
+    WHERE indexrelid = id);
+ELSIF kind = 'foreign key' THEN RETURN (
+    SELECT json_build_object('tables', ARRAY[conrelid::int8, confrelid::int8], 'numbers', conkey,
+        'parent_numbers', confkey, 'is_match_full', confmatchtype = 'f', 'sql_name', quote_ident(conname),
+        'acts', confupdtype <> 'a' OR confdeltype <> 'a', 'timing', condeferrable::int + condeferred::int,
+        'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,
+            regexp_replace(pg_get_constraintdef(id), ' NOT VALID$', '')))
+    FROM pg_constraint WHERE oid = id);
+ELSIF kind = 'sequence' THEN RETURN (
+    SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
+        'refused', CASE WHEN seqcycle THEN 'CYCLE' ELSE '' END,
+        'counter', ARRAY[seqstart, seqincrement, seqmin, seqmax, seqcache],
+        'restart', (SELECT last_value FROM pg_get_sequence_data(id) WHERE NOT is_called),
+        'script', format(CASE WHEN EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = id
+                AND deptype = 'i') THEN 'ALTER SEQUENCE %s RESTART' ELSE 'CREATE SEQUENCE %s' END
+            || ' AS %s START %s INCREMENT %s MINVALUE %s MAXVALUE %s CACHE %s', name, seqtypid::regtype, seqstart,
+            seqincrement, seqmin, seqmax, seqcache)
+            || txstore_comment('SEQUENCE ' || name, obj_description(id, 'pg_class')))
+    FROM pg_sequence WHERE seqrelid = id);
+ELSIF kind = 'view' THEN RETURN (
+    SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
+        'refused', CASE WHEN relpersistence <> 'p' THEN 'a temporary view' ELSE '' END,
+        'script', format('CREATE VIEW %s %s AS %s', name, 'WITH (' || array_to_string(reloptions, ', ') || ')',
+            pg_get_viewdef(id)) || txstore_comment('VIEW ' || name, obj_description(id, 'pg_class')) || (
+            SELECT coalesce(string_agg(concat(each ->> 'comment', '; ALTER VIEW ' || name || ' ALTER '
+                || quote_ident(each ->> 'name') || ' SET DEFAULT ' || nullif(each ->> 'default_sql', '')), ''), '')
+            FROM json_array_elements(txstore_columns(id)) AS each))
+    FROM pg_class WHERE oid = id);
+ELSIF kind IN ('type', 'domain') THEN RETURN (
+    SELECT json_build_object('sql_name', id::regtype, 'needs', txstore_needs(id),
+        'refused', CASE WHEN typtype <> 'c' AND typnamespace = 'public'::regnamespace
+            AND EXISTS (SELECT FROM pg_proc WHERE proname = typname AND pronargs = 1)  -- calls would become casts
+            THEN 'an enum or a domain with the name of a built-in function' ELSE '' END,
+        'script', CASE typtype
+        WHEN 'e' THEN format('CREATE TYPE %s AS ENUM (%s)', id::regtype, (
+            SELECT string_agg(quote_literal(enumlabel), ', ' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = id))
+        WHEN 'c' THEN format('CREATE TYPE %s AS (%s)', id::regtype, (
+            SELECT string_agg(each ->> 'sql', ', ') FROM json_array_elements(txstore_columns(typrelid)) AS each))
+        ELSE concat_ws(' ', 'CREATE DOMAIN', id::regtype, format_type(typbasetype, typtypmod),
+            CASE WHEN typcollation NOT IN (0, 100) THEN 'COLLATE ' || typcollation::regcollation END,
+            'DEFAULT (' || typdefault || ')', (
+            SELECT string_agg(format('CONSTRAINT %I %s', conname, pg_get_constraintdef(oid)), ' ' ORDER BY conname)
+            FROM pg_constraint WHERE contypid = id)) END
+        || txstore_comment('TYPE ' || id::regtype, obj_description(id, 'pg_type')))
+    FROM pg_type WHERE oid = id);
+ELSIF kind = 'schema' THEN RETURN json_build_object('sql_name', id::regnamespace, 'script',
+    'CREATE SCHEMA ' || id::regnamespace || txstore_comment('SCHEMA ' || id::regnamespace,
+        obj_description(id, 'pg_namespace')));
+END IF;
+RETURN json_build_object('refused', 'partitioning, or a range type of your own');
+END $$;

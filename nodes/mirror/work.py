@@ -1,0 +1,171 @@
+"""Gives the tasks of a helper process their mirror, and defines the task that plans a request.
+
+The other tasks that need the mirror are in evaluation.py, definitions.py and conversion.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, ClassVar, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.core.engine import Evaluator
+from nodes.errors import TooLarge
+from nodes.mirror.analysis import analyse
+from nodes.mirror.connection import Connection, Lost, string
+from nodes.mirror.mirror import Mirror
+from nodes.requests import Statement
+from nodes.sql.binding import Binder
+from nodes.sql.bound import Prepared
+from nodes.sql.catalog import Entries
+from nodes.sql.ddl.older import described_for_mirror
+from nodes.sql.prepare import PlanCache, key_of, prepare
+from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TableDef
+
+KEPT_CHARACTERS, KEPT_BYTES = 10_000, 64 << 10  # the node's event loop decodes and binds plans up to this size
+MOST_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
+
+T = TypeVar("T")
+
+
+class _Process:
+    """Holds what this process keeps between tasks."""
+
+    def __init__(self) -> None:
+        self.home = Path()  # of the server; it is set before the first task
+        self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process
+        self.mirror: Mirror | None = None
+        self.entries = Entries()
+        self.stored: dict[str, TableDef] = {}  # the entries as the store has them
+        self.followed: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `past`
+        self.plans = PlanCache()
+
+    def connected(self) -> Mirror:
+        if self.mirror is None or not self.mirror.connection.is_open:
+            self.disconnect()
+            connection = Connection(self.home)
+            self.on_connected(connection.pid)
+            self.mirror = Mirror(connection)
+        return self.mirror
+
+    def mirror_for(self, evaluator: Evaluator, past: int) -> Mirror:
+        mirror, version = self.connected(), evaluator.catalog_version
+        if self.followed != (evaluator, version, past):
+            if self.followed is not None and (self.followed[0] is not evaluator or self.followed[2] != past):
+                self.plans = PlanCache()
+            self.followed = None
+            self._read(version, _tables(evaluator, past))
+            mirror.follow(self.entries)
+            self.followed = evaluator, version, past
+        mirror.connection.trees.clear()
+        return mirror
+
+    def _read(self, version: int, tables: dict[str, TableDef]) -> None:
+        for name in self.stored.keys() - tables.keys():
+            self.entries.remove(name)
+        for name, table in tables.items():
+            if self.stored.get(name) is not table:
+                self.entries.put(table if table.sql_name else described_for_mirror(table))
+        self.entries.version, self.stored = version, tables
+
+    def disconnect(self) -> None:
+        if self.mirror is not None:
+            self.mirror.connection.close()
+        self.mirror = self.followed = None
+
+
+process = _Process()
+
+
+def with_mirror(evaluator: Evaluator, past: int, task: Callable[[Mirror], T]) -> T:
+    """Runs the task with a mirror of the catalog in this store of `s0`. A nonzero `past` selects the tables that
+    existed at that timestamp. If the server dies, the task runs once more when it is back."""
+    try:
+        return task(process.mirror_for(evaluator, past))
+    except Lost:
+        process.disconnect()
+    return task(process.mirror_for(evaluator, past))
+
+
+def _tables(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
+    return _tables_of_past(evaluator, past) if past else {table.name: table for table in evaluator.tables()}
+
+
+def _tables_of_past(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
+    """The store has only the newest definition of each entry. Older rows may violate its constraints, so a table that
+    has changed since then loses them. A dropped index may refer to columns that are gone, unless its table is too."""
+    gone = evaluator.dropped_since(past)
+    names = {each.name for each in gone}
+    live = [each for each in evaluator.tables() if each.kind not in (INDEX, SEQUENCE) or names.isdisjoint(each.needs)]
+    found = {}
+    for each in [*live, *(each for each in gone if each.kind != INDEX or each.needs[0] in names)]:
+        is_newer = evaluator.defined_at(each.id) > past
+        if each.kind != FOREIGN_KEY and not (is_newer and each.is_stored_index):
+            found[each.name] = _relaxed(each) if is_newer and each.kind == TABLE and each.sql_name else each
+    return found
+
+
+def _relaxed(table: TableDef) -> TableDef:
+    columns = [replace(each, not_null=at in table.primary_key) for at, each in enumerate(table.columns)]
+    script = f"{table.script}; SELECT txstore_relax({string(table.sql_name)})"
+    return replace(table, columns=tuple(columns), script=script)
+
+
+class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
+    """Plans a request's statements and binds their parameters."""
+
+    answer: ClassVar[Any] = Prepared
+
+    statements: list[Statement]
+    shards: int
+    now_us: int
+    past: int = 0
+
+    def run(self, evaluator: Evaluator) -> Prepared:
+        plans: dict[int, msgspec.Raw] = {}
+        firsts: dict[Any, tuple[int, Binder]] = {}
+        like: dict[int, int] = {}
+        planned = 0  # bytes
+
+        def binder_of(number: int) -> Binder:
+            nonlocal planned
+            key = key_of(self.statements[number])
+            if key in firsts:
+                like[number], binder = firsts[key]
+                return binder
+            binder = with_mirror(evaluator, self.past, lambda mirror: _binder(mirror, key))
+            firsts[key], encoded = (number, binder), msgspec.msgpack.encode(binder.plan)
+            planned += len(encoded)
+            if planned > MOST_PLANNED_BYTES and number:
+                raise TooLarge(
+                    f"the statements' plans have over {MOST_PLANNED_BYTES} bytes together: split the request"
+                )
+            is_small = len(encoded) + sum(memoryview(each).nbytes for each in plans.values()) <= KEPT_BYTES
+            if is_small and len(key[0]) <= KEPT_CHARACTERS and not self.past:
+                plans[number] = msgspec.Raw(encoded)
+            return binder
+
+        prepared = prepare(self.statements, binder_of, self.shards, self.now_us)
+        prepared.plans = plans
+        prepared.pack(like if prepared.bounds else {})
+        return prepared
+
+
+class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
+    """Connects a helper to PostgreSQL, so that a node's first statement is not slow."""
+
+    answer: ClassVar[Any] = None
+
+    def run(self, _: object = None) -> None:
+        process.connected()
+
+
+def _binder(mirror: Mirror, key: Any) -> Binder:
+    binder = process.plans.get(key, mirror.entries)
+    if binder is None:
+        binder = Binder(analyse(mirror, key))
+        process.plans.put(key, binder, len(msgspec.msgpack.encode(binder.plan)))
+    return binder

@@ -1,0 +1,218 @@
+"""Compares the mirror's objects before and after DDL, and makes the catalog's new entries."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nodes.errors import BadRequest, NotSupported
+from nodes.sql import types
+from nodes.sql.catalog import Entries
+from nodes.sql.ddl import described as make
+from nodes.sql.ddl.described import Column, Described, Shape, TypeNames
+from nodes.sql.schema import (
+    DOMAIN,
+    FOREIGN_KEY,
+    IMMEDIATE,
+    INDEX,
+    SEQUENCE,
+    TABLE,
+    TYPE,
+    VIEW,
+    CheckDef,
+    Counter,
+    TableDef,
+)
+
+Objects = dict[str, Described]  # by their ids in the mirror
+
+MOST_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
+MOST_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
+
+_TRUNCATE = re.compile(r"\s*truncate\b", re.I)
+
+
+class Trial(NamedTuple):
+    """Holds what PostgreSQL made of some `statements`. `shard_by` has the clause of each new table that has one."""
+
+    statements: Sequence[str]
+    before: Objects
+    after: Objects
+    shard_by: dict[str, tuple[str, ...]]
+
+
+class Comparison:
+    """`old` and `new` map the mirror's ids to entries. A new entry has the id 0 unless it keeps the rows of an old one.
+    `copied` lists the tables whose rows have to move. `counters` is as in `Request`. Raises NotSupported."""
+
+    def __init__(self, trial: Trial, entries: Entries, names: TypeNames, counters: dict[str, int]) -> None:
+        self.statements, self.before, self.after, self._shard_by = trial
+        self.names, self._counters = names, counters
+        self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
+        self.copied: list[str] = []
+        self.truncates = _truncates(self.statements)
+        _refuse_unsupported(self.after)
+        self._shapes = {id: self._table(id) for id in self.of_kind(TABLE)}
+        self.new = {id: self._entry(id, each) for id, each in self.after.items()}
+
+    def of_kind(self, kind: str, table: str = "") -> list[str]:
+        return [id for id, each in self.after.items() if each.kind == kind and table in ("", self.owner(id))]
+
+    def owner(self, id: str) -> str:
+        """Returns the table of an index, the child table of a foreign key, or ""."""
+        return str(self.after[id].tables[0]) if self.after[id].tables else ""
+
+    def earlier(self, id: str) -> str | None:
+        """Returns the id that an object had before. A change of a type makes indexes and foreign keys anew. An index
+        that becomes deferrable counts as new, because its entries have another form."""
+        each = self.after[id]
+        if id in self.before and each.keys and self.before[id].timing == IMMEDIATE != each.timing:
+            return None
+        if id in self.before or not each.tables:
+            return id if id in self.before else None
+        return next((at for at, old in self.before.items() if _essence(old) == _essence(each)), None)
+
+    def columns(self, id: str) -> tuple[dict[int, Column], dict[int, Column]]:
+        """Returns the columns of a table before and after, by their numbers."""
+        old, new = ({each.number: each for each in objects[id].columns} for objects in (self.before, self.after))
+        return old, new
+
+    def changed(self) -> dict[str, TableDef]:
+        """Returns the entries that differ, and the tables whose plans rely on an index or a foreign key that does."""
+        before, after = self.before, self.after
+        ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
+        parts = [each for objects in (before, after) for id, each in objects.items() if id in ids]
+        ids |= {str(table) for part in parts for table in part.tables}
+        # If the rows of a table move, the columns of its foreign keys may get other positions.
+        moved = {id for id, entry in self.new.items() if not entry.id}
+        ids |= {id for id, each in after.items() if moved.intersection(map(str, each.tables))}
+        return {id: entry for id, entry in self.new.items() if id in ids or (not entry.id and self.owner(id) in ids)}
+
+    def dropped(self) -> list[TableDef]:
+        kept = {entry.id for entry in self.new.values()}
+        return [entry for entry in self.old.values() if entry.id not in kept]
+
+    # -- tables
+
+    def _table(self, id: str) -> Shape:
+        old = self.old.get(id)
+        primary = next((self.after[each] for each in self.of_kind(INDEX, id) if self.after[each].is_primary), None)
+        key = make.storable_key(primary, self.names)
+        earlier = None if old is None else Shape(old, dict(zip(self.columns(id)[0], old.visible, strict=True)))
+        is_moved = earlier is not None and self._moves_rows(id, earlier, key)
+        shape = make.table(self.after[id], key, None if is_moved else earlier, self.names)
+        shard_by = self._given_shard_key(id, shape) if earlier is None else _kept_shard_key(shape, earlier)
+        table = replace(shape.table, shard_by=shard_by, key_name=primary.word if primary and key else "")
+        if old is not None:
+            table = replace(table, checks=(*table.checks, *self._older_checks(id, old, is_moved)))
+            if not is_moved:
+                table = replace(table, id=old.id, complete_at=old.complete_at)
+            elif not self.truncates:
+                self.copied.append(id)
+        return Shape(table, shape.places)
+
+    def _moves_rows(self, id: str, earlier: Shape, key: list[int]) -> bool:
+        """Returns whether the stored rows no longer fit, or the table is emptied."""
+        (old, new), table = self.columns(id), earlier.table
+        old_key = [] if table.has_hidden_key else list(table.primary_key)
+        if self.before[id].file != self.after[id].file or [earlier.places.get(number) for number in key] != old_key:
+            return True
+        for number, column in new.items():
+            if column.is_generated and (number not in old or old[number].tree != column.tree):
+                return True
+            if number in old and len({types.family(self.names.type(str(c.type))) for c in (old[number], column)}) > 1:
+                return True
+        # Writers could not maintain a new index whose columns they do not know yet, or that only PostgreSQL enforces.
+        added = [self.after[at] for at in self.of_kind(INDEX, id) if self.after[at].keys and not self.earlier(at)]
+        return any(old != new or make.admits_duplicates(each, self.names) for each in added)
+
+    def _given_shard_key(self, id: str, shape: Shape) -> tuple[int, ...]:
+        table, listed = shape.table, self._shard_by.get(id, ())
+        places = {table.columns[at].name: at for at in table.visible}
+        for name in listed:
+            if name not in places:
+                raise BadRequest(f'column "{name}" named in SHARD BY does not exist', sqlstate="42703")
+            if listed.count(name) > 1:
+                raise BadRequest(f'column "{name}" appears twice in SHARD BY', sqlstate="42701")
+            if places[name] not in table.primary_key:
+                words = "SHARD BY takes columns of the primary key, which must have types that docs/sql.md lists"
+                raise BadRequest(words, sqlstate="42P16")
+        return tuple([places[name] for name in listed]) or table.primary_key[:1]
+
+    def _older_checks(self, id: str, table: TableDef, is_moved: bool) -> list[CheckDef]:
+        """Returns the CHECKs from version 0.2.0 that PostgreSQL does not know (older.py)."""
+        known, (old, new) = {each.name for each in self.before[id].checks}, self.columns(id)
+        older = [check for check in table.checks if check.name not in known]
+        are_kept = all(number in new and new[number].type == each.type for number, each in old.items())
+        is_renamed = any(each.stored_as for each in table.columns) or any(
+            old[n].name != new[n].name for n in old if n in new
+        )
+        if older and (not are_kept or (is_moved and is_renamed)):
+            words = f'this change of "{table.name}", whose CHECK "{older[0].name}" is from version 0.2.0'
+            raise NotSupported(f"{words}: create the table anew, and copy its rows with INSERT … SELECT")
+        return older
+
+    # -- other entries
+
+    def _entry(self, id: str, described: Described) -> TableDef:
+        old, is_kept = self.old.get(self.earlier(id) or ""), True
+        if described.kind == TABLE:
+            return self._shapes[id].table
+        if described.kind == INDEX:
+            shape = self._shapes[self.owner(id)]
+            is_own_key = described.is_primary and not shape.table.has_hidden_key
+            entry, is_kept = make.index(described, shape, not is_own_key, self.names), shape.table.id != 0
+        elif described.kind == FOREIGN_KEY:
+            entry = make.foreign_key(described, *(self._shapes[str(table)] for table in described.tables))
+        elif described.kind == SEQUENCE:
+            entry, is_kept = make.entry(described, self._counter(described, old)), described.restart is None
+        else:
+            entry = make.entry(described)
+        return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and is_kept else entry
+
+    def _counter(self, described: Described, old: TableDef | None) -> Counter:
+        _, increment, _, _, cache = described.counter
+        if abs(increment) > MOST_INCREMENT or cache > MOST_CACHED:
+            raise NotSupported(f"a sequence with an INCREMENT over {MOST_INCREMENT} or a CACHE over {MOST_CACHED}")
+        first = self._counters.get(described.name, described.restart)
+        if first is None:
+            first = old.detail.first if old and isinstance(old.detail, Counter) else described.counter[0]
+        return Counter(first, *described.counter[1:])
+
+
+def _essence(part: Described) -> tuple[object, ...]:
+    """The trees and numbers show whether the same text has got another meaning, as with another column of that name."""
+    numbers = [key.number for key in part.keys], part.numbers, part.parent_numbers
+    return part.name, part.script, part.tables, part.tree, part.condition_tree, numbers
+
+
+def _kept_shard_key(shape: Shape, earlier: Shape) -> tuple[int, ...]:
+    numbers = {place: number for number, place in earlier.places.items()}
+    kept = [shape.places.get(numbers.get(at, 0), -1) for at in earlier.table.shard_by]
+    return tuple(kept) if set(kept) <= set(shape.table.primary_key) else shape.table.primary_key[:1]
+
+
+def _truncates(statements: Sequence[str]) -> bool:
+    kinds = {bool(_TRUNCATE.match(sql)) for sql in statements}
+    if len(kinds) > 1:
+        raise NotSupported("TRUNCATE together with other schema changes: send it in a request of its own")
+    return kinds == {True}
+
+
+def _refuse_unsupported(objects: Objects) -> None:
+    relations = {each.name for each in objects.values() if each.kind in (TABLE, VIEW)}
+    for each in objects.values():
+        if each.refused:
+            raise NotSupported(each.refused)
+        if each.kind in (TABLE, TYPE, DOMAIN) and relations.intersection(each.needed):  # stored values could not follow
+            raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
+    if len({each.name for each in objects.values()}) < len(objects):
+        raise BadRequest("two objects would have the same name, because one has a dot in it", sqlstate="42P07")
+    try:  # the mirror could not create such objects again
+        TopologicalSorter({each.name: each.needed for each in objects.values()}).prepare()
+    except CycleError as error:
+        raise NotSupported(f"objects that depend on each other ({', '.join(error.args[1][1:])})") from None

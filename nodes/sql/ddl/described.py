@@ -1,0 +1,275 @@
+"""Turns the mirror's description of an object (nodes/mirror/setup.sql) into an entry of the catalog.
+
+The entries that are made here have no id and no version yet.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.errors import BadRequest, NotSupported
+from nodes.sql import keys, schema, tree, types
+from nodes.sql.fast.expressions import NOTHING, Names, Scope, Typed, Untranslatable, conjuncts
+from nodes.sql.gather import indexes
+from nodes.sql.schema import BIGINT, BYTEA, IMMEDIATE, TEXT, CheckDef, ColumnDef, ForeignKey, Index, IndexKey, TableDef
+from nodes.sql.values import arrays
+
+MOST_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
+COUNTER_COLUMNS = (ColumnDef("one", BIGINT, True), ColumnDef("next", BIGINT, True))
+"""A sequence has one such row. Entries without rows have the same columns, and never use them."""
+
+_HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
+
+
+class TypeNames(Names, Protocol):
+    def type(self, id: str) -> str: ...
+    def is_enum(self, id: str) -> bool: ...
+
+
+class Column(msgspec.Struct):
+    """`tree` is that of the default. `before` is an array that holds the value of rows which are older."""
+
+    number: int
+    name: str
+    type: int
+    declared: str
+    not_null: bool
+    is_generated: bool
+    default_sql: str
+    sql: str
+    comment: str
+    tree: str | None
+    before: str | None
+
+
+class Check(msgspec.Struct):
+    id: int
+    name: str
+    sql: str
+    tree: str
+
+
+class Key(msgspec.Struct):
+    """`number` is that of the table's column, or 0 for an expression."""
+
+    number: int
+    sql: str
+    type: int
+
+
+class Described(msgspec.Struct):
+    """Describes an object of any kind. `needed` has the names of `tables`, and then those of the other `needs`."""
+
+    kind: str = ""
+    name: str = ""
+    word: str = ""
+    sql_name: str = ""
+    script: str = ""
+    refused: str = ""
+    tables: list[int] = []
+    needs: list[int] = []
+    needed: list[str] = []
+    timing: int = IMMEDIATE
+    # tables; a rewrite gives a table another `file`
+    file: int = 0
+    columns: list[Column] = []
+    checks: list[Check] = []
+    # indexes
+    keys: list[Key] = []
+    tree: str | None = None
+    condition: str = ""
+    condition_tree: str | None = None
+    is_unique: bool = False
+    is_primary: bool = False
+    nulls_are_equal: bool = False
+    # foreign keys
+    numbers: list[int] = []
+    parent_numbers: list[int] = []
+    is_match_full: bool = False
+    acts: bool = False
+    # sequences
+    counter: list[int] = []
+    restart: int | None = None
+
+
+class Shape(msgspec.Struct):
+    """Holds a table's entry, and the position of each column by PostgreSQL's number."""
+
+    table: TableDef
+    places: dict[int, int]
+
+    def scope(self, names: Names, parameters: int = -1) -> Scope:
+        scope = Scope(names, self.table, parameters)
+        scope.visible = [self.places.get(number, -1) for number in range(1, max(self.places, default=0) + 1)]
+        return scope
+
+
+def name_in_catalog(kind: str, schema_name: str, word: str) -> str:
+    if kind == schema.SCHEMA:
+        return f"{word}."
+    return word if schema_name == "public" else f"{schema_name}.{word}"
+
+
+def entry(described: Described, detail: Any = None) -> TableDef:
+    return TableDef(
+        0, described.name, 0, 1, COUNTER_COLUMNS, (0,), (0,), (), described.kind, described.word, described.sql_name,
+        described.script, tuple(described.needed), detail,
+    )  # fmt: skip
+
+
+# -- tables
+
+
+def storable_key(primary: Described | None, names: TypeNames) -> list[int]:
+    """Returns the numbers of the columns by which the engine keeps the rows, or [] if they need a hidden key."""
+    if primary is None or primary.timing != IMMEDIATE:
+        return []
+    is_storable = all(names.type(str(key.type)) in keys.TYPES for key in primary.keys)
+    return [key.number for key in primary.keys] if is_storable else []
+
+
+def table(described: Described, key: list[int], earlier: Shape | None, names: TypeNames) -> Shape:
+    """Returns the shape of a table. It keeps the stored columns of `earlier`, if the rows stay where they are."""
+    columns = [] if earlier is None else [_dropped(each) for each in earlier.table.columns]
+    places = {}
+    if earlier is None and not key:
+        columns.append(ColumnDef("_row", BYTEA, not_null=True, is_hidden=True))
+    for each in described.columns:
+        old = (
+            None
+            if earlier is None or each.number not in earlier.places
+            else earlier.table.columns[earlier.places[each.number]]
+        )
+        places[each.number] = len(columns) if earlier is None or old is None else earlier.places[each.number]
+        columns[places[each.number] : places[each.number] + 1] = [_column(each, old, columns, names)]
+    if len(columns) > MOST_COLUMNS:
+        raise BadRequest(f"tables can have at most {MOST_COLUMNS} columns", sqlstate="54011")
+    primary_key = tuple([places[number] for number in key]) or (0,)
+    parts = ", ".join([*(each.sql for each in described.columns), *(each.sql for each in described.checks)])
+    script = (
+        f"CREATE TABLE {described.sql_name} ({parts}){described.script}{''.join(c.comment for c in described.columns)}"
+    )
+    shape = Shape(replace(entry(described), columns=tuple(columns), primary_key=primary_key, script=script), places)
+    checks = [CheckDef(each.name, _check(shape, each.tree, names)) for each in described.checks]
+    return Shape(replace(shape.table, checks=tuple(checks)), places)
+
+
+def _dropped(column: ColumnDef) -> ColumnDef:
+    """Old versions of rows keep their values, so a dropped column stays in the engine."""
+    if column.is_hidden:
+        return column
+    return ColumnDef(column.name, column.type, before=(column.older_value,), stored_as=column.stored_as, is_hidden=True)
+
+
+def _column(column: Column, old: ColumnDef | None, others: list[ColumnDef], names: TypeNames) -> ColumnDef:
+    type = names.type(str(column.type))
+    if old is not None:
+        physical, before = old.physical, old.older_value
+    else:
+        physical, taken = column.name, {"_ts", "_end", *(each.physical.lower() for each in others)}
+        while physical.lower() in taken:  # the engine ignores case
+            physical += "_"
+        before = None if column.before is None else arrays.parse(column.before, types.parser(type))[0]
+    default = _translated(Scope(names, None, 0), column.tree) if not column.is_generated else None
+    is_constant = default is not None and default.constant is not NOTHING
+    is_now = default is not None and default.parameter == 0 and type == schema.TIMESTAMPTZ
+    return ColumnDef(
+        column.name,
+        type,
+        column.not_null,
+        has_default=is_constant or is_now,
+        default=default.constant if default and is_constant else None,
+        default_is_now=is_now,
+        before=(before,),
+        stored_as="" if physical == column.name else physical,
+        is_generated=column.is_generated,
+        default_sql=column.default_sql,
+    )
+
+
+def _check(shape: Shape, printed: str, names: Names) -> str:
+    found = _translated(shape.scope(names), printed)
+    return "" if found is None else found.sql
+
+
+def _translated(scope: Scope, node: Any) -> Typed | None:
+    with suppress(Untranslatable):
+        return None if node is None else scope.translate(_parsed(node) if isinstance(node, str) else node)
+    return None
+
+
+def _parsed(printed: str | None) -> Any:
+    return None if printed is None else tree.parse(printed, is_wrapped=False)
+
+
+# -- indexes and foreign keys
+
+
+def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames) -> TableDef:
+    """An index has no rows if the table's own key serves as well, or if PostgreSQL's kind of index is not a tree."""
+    if not is_stored or not described.keys:
+        return entry(described, Index(timing=described.timing, is_primary=described.is_primary))
+    scope, expressions, condition = shape.scope(names), _parsed(described.tree) or [], _parsed(described.condition_tree)
+    numbers = [int(each["varattno"]) for each in tree.walk([expressions, condition]) if each[""] == "VAR"]
+    numbers += [key.number for key in described.keys if key.number]
+    columns = sorted(shape.places.values() if 0 in numbers else {shape.places[number] for number in numbers})
+    left = iter(expressions)
+    items = [
+        scope.column_at(shape.places[key.number]) if key.number else _translated(scope, next(left))
+        for key in described.keys
+    ]
+    found = [_key(key, item, names) for key, item in zip(described.keys, items, strict=True)]
+    is_exact = _is_exact(described, names)
+    if not is_exact and described.timing != IMMEDIATE:
+        raise NotSupported("a deferrable constraint over JSONB, INTERVAL, CHAR, arrays or composite types")
+    parts = [_translated(scope, each) for each in conjuncts(condition)]
+    detail = Index(
+        tuple(found), tuple(columns), described.is_unique, described.nulls_are_equal, is_exact, described.timing,
+        described.condition, tuple([each.sql for each in parts if each]) if all(parts) else (), described.is_primary,
+    )  # fmt: skip
+    key = tuple(range(len(found) + 1))
+    return replace(
+        entry(described, detail),
+        columns=indexes.columns_of(detail, shape.table),
+        primary_key=key,
+        key_name=described.word,
+    )
+
+
+def admits_duplicates(described: Described, names: TypeNames) -> bool:
+    """Returns whether an index is unique, but the engine does not refuse a second entry with the same keys."""
+    return described.is_unique and (described.timing != IMMEDIATE or not _is_exact(described, names))
+
+
+def _is_exact(described: Described, names: TypeNames) -> bool:
+    return not any(_key(key, None, names).expression.startswith(("hash_record", "0 ")) for key in described.keys)
+
+
+def _key(key: Key, item: Typed | None, names: TypeNames) -> IndexKey:
+    """Equal values must get equal keys. That is their text if possible, and otherwise PostgreSQL's hash."""
+    type = names.type(str(key.type))
+    if type in types.NATIVE.values():
+        is_usable = item is not None and not item.may_fail
+        return IndexKey(
+            key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1
+        )
+    unless_null = f"CASE WHEN num_nulls({key.sql}) = 0 THEN 1 END"
+    if type.removesuffix("[]") in _HASHED or type in ("NUMERIC[]", "REAL[]", "DOUBLE PRECISION[]"):
+        return IndexKey(f"hash_record_extended(ROW({key.sql}), 0) * {unless_null}", BIGINT)
+    if not type.isupper() and not names.is_enum(str(key.type)):
+        return IndexKey(f"0 * {unless_null}", BIGINT)
+    return IndexKey(f"({key.sql})::text", TEXT)
+
+
+def foreign_key(described: Described, child: Shape, parent: Shape) -> TableDef:
+    columns = tuple([child.places[number] for number in described.numbers])
+    parents = tuple([parent.places[number] for number in described.parent_numbers])
+    for one, other in zip(columns, parents, strict=True):
+        own, theirs = child.table.columns[one].type, parent.table.columns[other].type
+        if types.family(own) != types.family(theirs) or own.removesuffix("[]") in _HASHED or own.endswith("[]"):
+            raise NotSupported(f"a foreign key from {types.word(own)} to {types.word(theirs)}")
+    return entry(described, ForeignKey(columns, parents, described.is_match_full, described.acts, described.timing))

@@ -1,0 +1,124 @@
+"""Checks the constraints that depend on rows which a statement has not gathered, after its changes were written.
+
+A foreign key holds unless some child has a key that no parent has. So one check serves for new children and for lost
+parents, and it is correct at any later time, such as at the commit. It locks what it looks for, like every read.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.errors import ConstraintViolation
+from nodes.requests import Value
+from nodes.sql import types
+from nodes.sql.gather import indexes, reads, rows
+from nodes.sql.gather.reads import Asker, Reading, Tuples, Wanted
+from nodes.sql.gather.rows import Packed, Row
+from nodes.sql.plan import Stored
+from nodes.sql.schema import ForeignKey, Index, TableDef
+
+KEYS_AT_ONCE = 1_000
+NEW_CHILDREN, LOST_PARENTS, NEW_KEY = range(3)  # why a foreign key is checked
+
+
+class Check(msgspec.Struct, array_like=True, tag="check"):
+    """Checks some `keys` of a foreign key or of a deferrable unique index, in steps.
+
+    Each `run` gets the rows that the last one asked for in `found`, and returns the next step and what it needs, or
+    None at the end. It raises ConstraintViolation. `keys` is encoded, because the event loop only passes it on.
+    """
+
+    answer: ClassVar[Any]
+
+    asker: Asker
+    constraint: TableDef
+    child: Stored
+    parent: Stored
+    keys: bytes
+    reason: int = NEW_CHILDREN
+    step: int = 0
+    found: Packed = []
+
+    @property
+    def size(self) -> int:
+        return 4 * len(self.keys) + sum(map(len, self.found))
+
+    @property
+    def timing(self) -> int:
+        assert isinstance(self.constraint.detail, Index | ForeignKey), "only these are checked"
+        return self.constraint.detail.timing
+
+    def run(self, _: object = None) -> tuple[Check, Reading] | None:
+        keys: Tuples = msgspec.msgpack.decode(self.keys, type=list[tuple[Any, ...]])
+        detail = self.constraint.detail
+        if not isinstance(detail, ForeignKey):
+            return self._check_unique(keys)
+        if self.step == 0:
+            return self._next(keys, self._find(self.parent, detail.parent_columns, keys))
+        if self.step == 1:
+            table = self.parent.table
+            present = {key_in(table, detail.parent_columns, row) for row in rows.unpack(table, self.found)}
+            missing = [key for key in keys if key not in present]
+            if missing and self.reason == NEW_KEY:  # the caller has just read the children
+                raise self.violation(missing[0])
+            return self._next(missing, self._find(self.child, detail.columns, missing)) if missing else None
+        for row in rows.unpack(self.child.table, self.found):
+            if key_in(self.child.table, detail.columns, row) in keys:
+                raise self.violation([row[at] for at in detail.columns])
+        return None
+
+    def _next(self, keys: Tuples, reading: Reading) -> tuple[Check, Reading]:
+        return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, found=[]), reading
+
+    def _find(self, stored: Stored, columns: tuple[int, ...], keys: Tuples) -> Reading:
+        compared = [reads.compared_of(stored.table, at) for at in columns]
+        is_one_enough = self.step == 1 and len(columns) == 1
+        return reads.find(self.asker, stored, Wanted([(compared, keys)], limit=int(is_one_enough)))
+
+    def _check_unique(self, keys: Tuples) -> tuple[Check, Reading] | None:
+        index = self.constraint
+        if self.step == 0:
+            return self._next(keys, Reading(self.asker, index, reads.by_keys(self.asker, index, keys), "by key"))
+        width = len(indexes.detail_of(index).keys)
+        if max(Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.found)).values(), default=0) > 1:
+            words = f'duplicate key value violates unique constraint "{index.word}"'
+            raise ConstraintViolation(words, sqlstate="23505", detail=self._detail(self.child.table))
+        return None
+
+    def violation(self, values: Sequence[Value]) -> ConstraintViolation:
+        """Returns PostgreSQL's error for a child with these values, which has no parent."""
+        key, child, parent = self.constraint.detail, self.child.table, self.parent.table
+        assert isinstance(key, ForeignKey), "only a foreign key has children"
+        table, columns = (parent, key.parent_columns) if self.reason == LOST_PARENTS else (child, key.columns)
+        printers = [types.printer(child.columns[at].type) for at in key.columns]
+        shown = ["null" if value is None else show(value) for show, value in zip(printers, values, strict=True)]
+        named = f"Key ({', '.join([table.columns[at].name for at in columns])})=({', '.join(shown)})"
+        words = f'on table "{table.word or table.name}" violates foreign key constraint "{self.constraint.word}"'
+        if self.reason == LOST_PARENTS:
+            words, more = (
+                f'update or delete {words} on table "{child.word}"',
+                f'is still referenced from table "{child.word}"',
+            )
+        else:
+            words, more = f"insert or update {words}", f'is not present in table "{parent.word or parent.name}"'
+        return ConstraintViolation(words, sqlstate="23503", detail={**self._detail(child), "more": f"{named} {more}."})
+
+    def _detail(self, table: TableDef) -> dict[str, str]:
+        return {"table": table.name, "constraint": self.constraint.word}
+
+    def with_keys(self, keys: Tuples) -> list[Check]:
+        """Returns checks like this one that cover the keys together."""
+        chunks = [keys[at : at + KEYS_AT_ONCE] for at in range(0, len(keys), KEYS_AT_ONCE)]
+        return [msgspec.structs.replace(self, keys=msgspec.msgpack.encode(chunk)) for chunk in chunks]
+
+
+Check.answer = tuple[Check, Reading] | None
+
+
+def key_in(table: TableDef, columns: tuple[int, ...], row: Row) -> tuple[Value, ...]:
+    """Returns the comparable values of a row's columns."""
+    return tuple([types.comparable(table.columns[at].type, row[at]) for at in columns])

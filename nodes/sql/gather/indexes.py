@@ -1,0 +1,68 @@
+"""Lays out an index as a table of its own, which is sharded by its first key.
+
+So an index needs no rules of its own: its entries are replicated, locked and read at a snapshot like all rows.
+
+    k0 … kn   the keys, as bytes that sort like the values, with NULL last
+    tie       the key of the indexed row, or b"" if no other row may have the same keys
+    p0 … pm   the key of the indexed row
+
+The primary key is (k0 … kn, tie). So the engine itself refuses a duplicate in a unique index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from nodes.requests import Value
+from nodes.sql import keys, types
+from nodes.sql.gather.rows import Row
+from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, Index, TableDef
+
+VALUE, NULL = b"\1", b"\2"  # the first byte of a key
+
+
+def columns_of(index: Index, table: TableDef) -> tuple[ColumnDef, ...]:
+    names = [*(f"k{at}" for at in range(len(index.keys))), "tie"]
+    pointer = [ColumnDef(f"p{at}", table.columns[column].type, True) for at, column in enumerate(table.primary_key)]
+    return (*(ColumnDef(name, BYTEA, True) for name in names), *pointer)
+
+
+def detail_of(index: TableDef) -> Index:
+    assert isinstance(index.detail, Index), "the entry is an index"
+    return index.detail
+
+
+def encode(type: str, compared: Value) -> bytes:
+    """Encodes a value that is already in its comparable form (`types.comparable`)."""
+    return NULL if compared is None else VALUE + keys.encode((type if type in keys.TYPES else TEXT,), (compared,))
+
+
+def shown(index: Index, parts: Sequence[bytes]) -> list[Value]:
+    """Returns the client's values of the first keys of an entry. A key that does not keep its value is shown as "?"."""
+
+    def value(type: str, part: bytes) -> Value:
+        if part == NULL:
+            return None
+        return types.to_client(type, *keys.decode((type,), part[1:])) if index.is_exact and type in keys.TYPES else "?"
+
+    return [value(key.type, part) for key, part in zip(index.keys, parts, strict=False)]
+
+
+def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) -> Row:
+    """Returns the entry for the row with this key, whose index keys have these values."""
+    detail = detail_of(index)
+    parts = [
+        encode(key.type, types.comparable(key.type, value)) for key, value in zip(detail.keys, values, strict=True)
+    ]
+    is_alone = is_unique(detail, parts) and detail.is_exact and detail.timing == IMMEDIATE
+    tie = b"" if is_alone else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)
+    return [*parts, tie, *row_key]
+
+
+def is_unique(index: Index, parts: Sequence[bytes]) -> bool:
+    """Returns whether at most one row may have these keys."""
+    return index.is_unique and (index.nulls_are_equal or NULL not in parts)
+
+
+def row_key(index: TableDef, found: Row) -> tuple[Value, ...]:
+    return tuple(found[len(index.primary_key) :])

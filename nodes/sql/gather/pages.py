@@ -1,0 +1,104 @@
+"""Splits the result of a SELECT into pages, without keeping anything between them (docs/loading.md).
+
+The plan names a scan whose rows give their results independently, and an order of them that ends with the primary key
+(`Stream`). A page is the statement's result for the next rows in that order, and its cursor names the last of them.
+
+*Invariant*: at one snapshot, the pages add up to the whole result, in the order of its ORDER BY.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Annotated, Any, ClassVar
+
+import msgspec
+
+from nodes.errors import BadRequest
+from nodes.requests import Value
+from nodes.sql import types
+from nodes.sql.gather import rows
+from nodes.sql.gather.rows import Packed
+from nodes.sql.gather.steps import sort_key
+from nodes.sql.plan import Order
+from nodes.sql.schema import BOOLEAN, BYTEA, ColumnDef, TableDef
+from nodes.sql.values import doubles
+
+
+class Cursor(msgspec.Struct, array_like=True):
+    """A page begins after the row of `table` that has the comparable values `last` in this `order`. The page before it
+    could hold `rows` rows, and all pages see the time `now_us`."""
+
+    table: int
+    order: list[Order]
+    last: list[Any]
+    rows: Annotated[int, msgspec.Meta(ge=1)]
+    now_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 57)]
+
+
+def read_cursor(encoded: bytes, table: TableDef, order: list[Order]) -> Cursor:
+    """Raises BadRequest unless the cursor fits the order."""
+    try:
+        cursor = msgspec.msgpack.decode(encoded, type=Cursor)
+        pairs = zip([table.columns[each.column] for each in order], cursor.last, strict=True)
+        if (cursor.table, cursor.order) == (table.id, order) and all(_fits(*pair) for pair in pairs):
+            _sort_keys(table, order, cursor.last)
+            return cursor
+    except (ValueError, OverflowError, RecursionError):
+        pass
+    raise wrong_cursor()
+
+
+def _fits(column: ColumnDef, value: Value) -> bool:
+    if value is None:
+        return not column.not_null
+    if column.type in types.FLOATS:
+        return type(value) is float or value == doubles.NAN
+    is_integer = column.type in (*types.STORED_AS_INTEGERS, BOOLEAN)
+    return isinstance(value, int if is_integer else bytes if column.type == BYTEA else str)
+
+
+def wrong_cursor() -> BadRequest:
+    return BadRequest("the cursor belongs to another query, or its table has changed: begin again", sqlstate="24000")
+
+
+def _sort_keys(table: TableDef, order: list[Order], values: list[Value]) -> list[bytes]:
+    return [sort_key(table, each, value) for each, value in zip(order, values, strict=True)]
+
+
+class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
+    """Returns the packed rows that certainly come next after `last`, and the values of the final one ([] if no rows
+    follow it). A piece with `limit` rows may lack later ones, so the page ends with the first such piece to run out."""
+
+    answer: ClassVar[Any] = tuple[bytes, list[Any]]
+
+    table: TableDef
+    pieces: Packed
+    order: list[Order]
+    last: list[Any]
+    limit: int
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.pieces))
+
+    def run(self, evaluator: object = None) -> tuple[bytes, list[Value]]:
+        table, order = self.table, self.order
+        found = [
+            (_sort_keys(table, order, self._values(row)), piece, row)
+            for piece, packed in enumerate(self.pieces)
+            for row in rows.unpack(table, [packed])
+        ]
+        found += [(_sort_keys(table, order, self.last), -1, [])] if self.last else []
+        for at in reversed(range(len(order))):
+            found.sort(key=lambda each, at=at: each[0][at], reverse=order[at].is_descending)  # type: ignore[misc]
+        first = [piece for _, piece, _ in found].index(-1) + 1 if self.last else 0  # an index finds earlier rows too
+        page, taken = [], Counter[int]()
+        for _, piece, row in found[first:]:
+            page.append(row)
+            taken[piece] += 1
+            if taken[piece] == self.limit:
+                return rows.pack(page), self._values(row)
+        return rows.pack(page), []
+
+    def _values(self, row: rows.Row) -> list[Value]:
+        return [types.comparable(self.table.columns[each.column].type, row[each.column]) for each in self.order]

@@ -1,0 +1,225 @@
+"""Makes the plan of a gathered statement from PostgreSQL's plan (docs/architecture/8-sql.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from nodes.errors import BadRequest, NotSupported
+from nodes.sql import tree
+from nodes.sql.catalog import Entries, closure
+from nodes.sql.fast.expressions import Names
+from nodes.sql.gather import indexes, reads
+from nodes.sql.gather.scans import Scans
+from nodes.sql.plan import Gathered, Reference, Scan, Stored
+from nodes.sql.schema import CATALOG_TABLE, SEQUENCE, TABLE, TableDef
+from nodes.sql.tree import Node
+
+UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
+_VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
+             "timeofday", "array_sample", "array_shuffle")  # fmt: skip
+
+
+class Planner:
+    """Fills `plan`. `entry_of` returns the catalog's entry for an id of the mirror, or None for PostgreSQL's own."""
+
+    def __init__(
+        self, plan: Gathered, entries: Entries, entry_of: Callable[[str], TableDef | None], names: Names
+    ) -> None:
+        self.plan = plan
+        self.locked: list[str] = []  # the tables that FOR UPDATE or FOR SHARE names
+        self.reads_catalogs = False
+        self._entries = entries
+        self._entry_of = entry_of
+        self._names = names
+        self._numbers: dict[str, int] = {}
+
+    def read(self, statement: Node, loaded: list[TableDef], in_pages: bool) -> None:
+        """`statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to."""
+        plan, nodes = self.plan, list(tree.walk([statement["planTree"], statement["subplans"]]))
+        scans = Scans(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
+        scans.collect()
+        writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
+        self._add_writes([statement["rtable"][int(node["nominalRelation"]) - 1]["relid"] for node in writes])
+        plan.resolves_conflicts = any(node["onConflictAction"] != "0" for node in writes)
+        plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == MERGE for node in writes)
+        self._add_sequences(statement["planTree"], nodes, loaded)
+        marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != "0"]
+        self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in marks]
+        if not writes:
+            is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
+            plan.first, plan.stream = scans.first(), scans.stream() if is_split else None
+        elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
+            plan.paged = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
+        plan.rounds = _rounds(plan)
+
+    def _number(self, table: TableDef) -> int:
+        if table.name not in self._numbers:
+            self._numbers[table.name] = len(self.plan.tables)
+            self.plan.tables.append(Stored(lean(table), [lean(index) for index in self._entries.indexes(table)]))
+        return self._numbers[table.name]
+
+    def _scanned(self, id: str) -> tuple[int, TableDef] | None:
+        entry = self._entry_of(id)
+        if entry is not None and entry.kind == SEQUENCE:
+            self.plan.sequences.append((lean(entry), 0))
+        self.reads_catalogs = self.reads_catalogs or entry is None
+        return (self._number(entry), entry) if entry is not None and entry.kind == TABLE else None
+
+    def _written(self, id: str) -> TableDef:
+        table = self._entry_of(id)
+        if table is None or table.id == CATALOG_TABLE:
+            raise BadRequest(
+                f"permission denied for table {table.name if table else 'of the system'}", sqlstate="42501"
+            )
+        return table
+
+    def _add_writes(self, ids: list[str]) -> None:
+        entries, plan = self._entries, self.plan
+        tables = [each for each in closure(map(self._written, ids), entries.cascades) if each.kind == TABLE]
+        plan.written = [self._number(table) for table in tables]
+        for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
+            child, parent = (self._number(entries.named[name]) for name in key.needs[:2])
+            plan.references.append(Reference(lean(key), child, parent))
+
+    def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
+        """A sequence that is named by `pg_get_serial_sequence` may be any one, and all are `loaded` then."""
+        calls = [(self._names.function(n["funcid"]), n["args"][0]) for n in nodes if n[""] == "FUNCEXPR" and n["args"]]
+        named = [argument for name, argument in calls if name in ("nextval", "setval")]
+        for argument in [each for each in named if not _id_in(each)]:
+            called = [self._names.function(n["funcid"]) for n in tree.walk([argument]) if n[""] == "FUNCEXPR"]
+            if "pg_get_serial_sequence" not in called:
+                raise NotSupported("a computed name of a sequence: write it as a constant")
+        ids = [node["seqid"] for node in nodes if node[""] == "NEXTVALUEEXPR"] + [_id_in(each) for each in named]
+        self.plan.sets_sequences = any(name == "setval" for name, _ in calls)
+        if self.plan.sets_sequences and len(ids) > sum(name == "setval" for name, _ in calls):
+            raise NotSupported("setval and nextval in one statement")
+        certain = _certain_values(top, self._names)
+        found = loaded if "" in ids else [self._entry_of(id) for id in dict.fromkeys(ids)]
+        found = list({each.name: each for each in [*found, *self._sequences_of_actions()] if each}.values())
+        counts = {entry.name: certain.count(id) for id in set(certain) if (entry := self._entry_of(id))}
+        self.plan.sequences += [
+            (lean(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
+        ]
+
+    def _sequences_of_actions(self) -> list[TableDef]:
+        """Returns the sequences from which a foreign key's SET DEFAULT may take values."""
+        entries, plan = self._entries, self.plan
+        keys = [entries.named[each.key.name] for each in plan.references if each.parent in plan.written]
+        children = [entries.named[key.needs[0]] for key in keys if "SET DEFAULT" in key.script]
+        related = [each for child in children for each in (*entries.needs(child), *entries.parts(child))]
+        return [each for each in related if each.kind == SEQUENCE]
+
+    def _is_repeatable(self, source: Node, subplans: list[Node] | None) -> bool:
+        """Every page evaluates the inputs of joins and the subqueries again, and they must give the same rows."""
+        nodes = list(tree.walk([source["lefttree"], source["righttree"], source.get("subplan"), subplans]))
+        names = {self._names.function(node["funcid"]) for node in nodes if node[""] == "FUNCEXPR"}
+        return names.isdisjoint(_VOLATILE) and all(node[""] != "SAMPLESCAN" for node in nodes)
+
+    def _paged(self, write: Node, drivers: list[int]) -> int:
+        """A later page must not see what an earlier one wrote, and a sequence must not be set twice."""
+        plan = self.plan
+        target = plan.tables[plan.written[0]].table
+        own = [at for at, scan in enumerate(plan.scans) if scan.table in plan.written]
+        if (
+            plan.sets_sequences
+            or plan.resolves_conflicts
+            or (plan.references and any(_is_circular(plan, each) for each in plan.references))
+        ):
+            return -1
+        if write["operation"] == INSERT:
+            return drivers[0] if drivers and not own else -1
+        changed = {target.visible[at - 1] for each in write["updateColnosLists"] or () for at in tree.numbers(each)}
+        is_moved = any(at in changed or target.columns[at].is_generated for at in target.primary_key)
+        hashed = [each for each in map(indexes.detail_of, plan.tables[plan.written[0]].indexes) if not each.is_exact]
+        has_rivals = any(each.is_unique and changed.intersection(each.columns) for each in hashed)  # of other pages
+        is_usable = write["operation"] in (UPDATE, DELETE) and len(own) == 1 and own[0] in drivers
+        return own[0] if is_usable and not is_moved and not has_rivals else -1
+
+
+def lean(entry: TableDef) -> TableDef:
+    """Leaves out what only the mirror needs."""
+    return msgspec.structs.replace(entry, script="", checks=())
+
+
+def _is_circular(plan: Gathered, reference: Reference) -> bool:
+    """Returns whether an action of the foreign key may change the statement's own table."""
+    return reference.child == plan.written[0] and reference.parent in plan.written and reference.detail.acts
+
+
+def _id_in(argument: Node) -> str:
+    return str(int.from_bytes(argument["datum"][:4], "little")) if "datum" in argument else ""
+
+
+def _certain_values(top: Node, names: Names) -> list[str]:
+    """Returns the id of a sequence once for each value that INSERT … VALUES takes from it."""
+    source = top["lefttree"] if top[""] == "MODIFYTABLE" else top
+    if (
+        source[""] not in ("RESULT", "VALUESSCAN")
+        or source["lefttree"]
+        or source["qual"]
+        or source.get("resconstantqual")
+    ):
+        return []
+    rows = source.get("values_lists") or [[]]
+    found = []
+    for node in [each["expr"] for each in source["targetlist"] or ()] * len(rows) + [
+        each for row in rows for each in row
+    ]:
+        while node[""] == "FUNCEXPR" and node["funcformat"] != "0" and node["args"]:  # a cast
+            node = node["args"][0]
+        if node[""] == "NEXTVALUEEXPR" or (node[""] == "FUNCEXPR" and names.function(node["funcid"]) == "nextval"):
+            found.append(node.get("seqid") or _id_in(node["args"][0]))
+    return [id for id in found if id]
+
+
+def _rounds(plan: Gathered) -> list[list[int]]:
+    """Begins with the scans that find few rows, and continues with those that their rows restrict."""
+    left, done, rounds = list(range(len(plan.scans))), set[int](), []
+    ranks = [_rank(plan, at) for at in left]
+    while left:
+        linked = [at for at in left if any(each.source and each.source[0] in done for each in plan.scans[at].equal)]
+        now = [at for at in left if ranks[at] == 0] or linked or [min(left, key=ranks.__getitem__)]
+        if (
+            now is not linked
+            and plan.first is not None
+            and plan.first.scan not in now
+            and not done
+            and ranks[now[0]] > 2
+        ):
+            now = [plan.first.scan]
+        rounds.append(now)
+        done.update(now)
+        left = [at for at in left if at not in done]
+    return rounds
+
+
+def _rank(plan: Gathered, at: int) -> int:
+    """Returns 0 for a scan by a unique key, 1 for one by another key, and more for the others."""
+    scan = plan.scans[at]
+    stored, known = plan.tables[scan.table], _known(scan)
+    table = stored.table
+    keys = [([table.columns[each].sql for each in table.primary_key], True)]
+    keys += [([key.compared for key in each.keys], each.is_unique) for each in map(indexes.detail_of, stored.indexes)]
+    if any(is_unique and known.issuperset(compared) for compared, is_unique in keys):
+        return 0
+    if any(compared[0] in known for compared, _ in keys):
+        return 1
+    is_paged = at == (plan.paged if plan.stream is None else plan.stream.scan)
+    return 2 if is_paged else 3 if known else 4 if scan.conjuncts else 5
+
+
+def _known(scan: Scan) -> set[str]:
+    return {each.compared for each in scan.equal if each.source is None}
+
+
+def uses_index(plan: Gathered) -> bool:
+    """Returns whether an index may find the rows of the plan's only scan better than the primary key."""
+    if len(plan.scans) != 1:
+        return False
+    (scan,), first = plan.scans, plan.first
+    wanted = reads.Wanted([([compared], [(None,)]) for compared in _known(scan)], scan.conjuncts)
+    wanted.ranges = [(each.compared, each.operator, None) for each in scan.ranges]
+    wanted.order, wanted.limit = (first.order, 1) if first is not None else ((), 0)
+    return reads.best_index(plan.tables[scan.table], wanted) is not None

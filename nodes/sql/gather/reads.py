@@ -1,0 +1,282 @@
+"""Chooses how to find rows, by primary key, by an index or by a scan, and builds the fragments that read them.
+
+A fragment returns one row: the number of rows that it found, these rows packed (rows.py), and the last one alone. It
+locks what it searches, like any other statement (binding.py). It may return more rows than were asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import chain, product
+from math import prod
+
+import msgspec
+
+from nodes.requests import Value
+from nodes.sql.binding import MAX_KEYS, Keys, placeholders, snapshot_of
+from nodes.sql.fast.expressions import joined, last_parameter
+from nodes.sql.gather import indexes, rows
+from nodes.sql.patience import check_copies
+from nodes.sql.plan import Order, Stored
+from nodes.sql.schema import CATALOG_TABLE, NUMERIC, WAIT, Fragment, Lock, RowLocks, TableDef
+
+MOST_VALUES = 10_000  # a fragment has this many values each for keys, for other equalities and for its conjuncts
+MOST_KEYS = 50_000  # more keys are slower than a scan
+MOST_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
+FEW_KEYS = 100  # the event loop of a shard tries to read this many itself
+
+Parts = dict[str, list[Fragment]]
+Tuples = list[tuple[Value, ...]]
+
+
+class Asker(msgspec.Struct, array_like=True, frozen=True):
+    """Says for which statement rows are read, over how many user shards, and how they are locked."""
+
+    statement: int
+    shards: int
+    writes: bool = False
+    wait: int = WAIT
+
+
+class Reading(msgspec.Struct, array_like=True):
+    """Reads rows of `table`. With an `index`, `parts` read its entries, and `otherwise` scans the table if they are too
+    many. If `limit` is not 0, each shard returns only its first ones in `order`. `how` names the way for EXPLAIN."""
+
+    asker: Asker
+    table: TableDef
+    parts: Parts
+    how: str
+    index: TableDef | None = None
+    otherwise: Reading | None = None
+    limit: int = 0
+    order: list[Order] = []
+    is_whole: bool = True  # see `First`
+
+
+@dataclass
+class Wanted:
+    """Describes the wanted rows.
+
+    For each item of `equal`, the engine's expressions have one of these tuples of comparable values. The `conjuncts`
+    hold, and take `params`; `ranges` repeats some of them as (expression, operator, value). If `limit` is not 0, that
+    many rows are enough, the first ones in `order`. `after` maps shards to the key after which their rows begin.
+    For a page of a result, `last` has the values in `order` after which the rows begin, or is [] for the first page.
+    """
+
+    equal: list[tuple[list[str], Tuples]] = field(default_factory=list)
+    conjuncts: Sequence[str] = ()
+    params: Sequence[Value] = ()
+    ranges: Sequence[tuple[str, str, Value]] = ()
+    order: Sequence[Order] = ()
+    limit: int = 0
+    is_whole: bool = True
+    after: dict[str, list[Value]] | None = None
+    last: list[Value] | None = None
+
+    def keys(self, compared: Sequence[str]) -> Tuples:
+        """Returns the possible values of as many leading expressions as have few of them."""
+        depth = next((at for at, each in enumerate(compared) if all(each not in own for own, _ in self.equal)), None)
+        for some in (compared[:count] for count in range(len(compared) if depth is None else depth, 0, -1)):
+            choices = self._choices(some)
+            lists = [len(tuples) for _, tuples in choices if len(tuples) > 1]
+            if prod(lists) <= (MOST_KEYS if len(lists) < 2 else MAX_KEYS):
+                names = [name for own, _ in choices for name in own]
+                places = [names.index(name) for name in some]
+                combined = (sum(parts, ()) for parts in product(*[tuples for _, tuples in choices]))
+                found = [tuple([values[at] for at in places]) for values in combined]
+                check_copies(chain.from_iterable(found))
+                return found
+        return [()]
+
+    def _choices(self, compared: Sequence[str]) -> list[tuple[list[str], Tuples]]:
+        left, found = set(compared), []
+        for own, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
+            if places := [at for at, name in enumerate(own) if name in left]:
+                found.append(
+                    ([own[at] for at in places], list(dict.fromkeys(tuple([t[at] for at in places]) for t in tuples)))
+                )
+                left -= set(own)
+        return found
+
+
+def find(asker: Asker, stored: Stored, wanted: Wanted) -> Reading:
+    """Returns the cheapest way to read the wanted rows."""
+    table = stored.table
+    if not all(tuples for _, tuples in wanted.equal):
+        return Reading(asker, table, {}, "nothing can match")
+    keys = wanted.keys([table.columns[at].sql for at in table.primary_key])
+    if wanted.after is not None and len(keys) * len(keys[0]) > MOST_VALUES:
+        keys = [()]  # a page is one fragment on each shard
+    parts, how = read(asker, table, keys, wanted), "by key" if keys[0] else "scan"
+    order = list(wanted.order) if wanted.last is None else []  # a page keeps more than the first `limit` rows
+    direct = Reading(asker, table, parts, how, None, None, wanted.limit, order, wanted.is_whole)
+    if (index := best_index(stored, wanted)) is None:
+        return direct
+    entries, own = _entries(index, table, wanted)
+    parts, how = read(asker, index, entries, own), f"by index {index.name}"
+    return Reading(asker, table, parts, how, index, direct, own.limit, list(own.order), wanted.is_whole)
+
+
+def best_index(stored: Stored, wanted: Wanted) -> TableDef | None:
+    """Returns the index that narrows the search most, or None if the primary key is at least as good."""
+    table, found = stored.table, None
+    depth = len(wanted.keys([table.columns[at].sql for at in table.primary_key])[0])
+    best = (False, depth, depth > 0 or _follows_key(table, wanted))
+    for index in stored.indexes if depth < len(table.primary_key) else ():
+        (entries, of_entries), detail = _entries(index, table, wanted), indexes.detail_of(index)
+        is_single = len(entries[0]) == len(detail.keys) and detail.is_unique
+        rank = (is_single, len(entries[0]), bool(of_entries.order or of_entries.conjuncts))
+        if rank > best and not index.builder and _is_covering(index, wanted.conjuncts):
+            best, found = rank, index
+    return found
+
+
+def _is_covering(index: TableDef, conjuncts: Sequence[str]) -> bool:
+    """Returns whether a partial index has all rows that satisfy the conjuncts."""
+    detail = indexes.detail_of(index)
+    return not detail.condition or (bool(detail.conjuncts) and set(detail.conjuncts) <= set(conjuncts))
+
+
+def _follows_key(table: TableDef, wanted: Wanted) -> bool:
+    first = table.primary_key[0]
+    is_ordered = bool(wanted.order) and wanted.order[0].column == first
+    return is_ordered or any(compared == table.columns[first].sql for compared, _, _ in wanted.ranges)
+
+
+def _entries(index: TableDef, table: TableDef, wanted: Wanted) -> tuple[Tuples, Wanted]:
+    """Translates a search of the table to one of the index."""
+    keys = indexes.detail_of(index).keys
+    found = wanted.keys([key.compared for key in keys])
+    entries = [
+        tuple([indexes.encode(key.type, value) for key, value in zip(keys, each, strict=False)]) for each in found
+    ]
+    depth, conjuncts, params = len(found[0]), [], []
+    for compared, operator, value in wanted.ranges:
+        if depth < len(keys) and compared == keys[depth].compared:
+            params.append(indexes.encode(keys[depth].type, value))
+            conjuncts += [f"k{depth} {operator} ?{len(params)}", f"k{depth} < x'{indexes.NULL.hex()}'"]
+    rest = [key.column if key.compared else -1 for key in keys[depth:]]
+    is_ordered = rest[: len(wanted.order)] == [each.column for each in wanted.order] and all(
+        each.is_descending == each.nulls_first or table.columns[each.column].not_null for each in wanted.order
+    )
+    if wanted.limit and is_ordered and wanted.after is None and wanted.last is None and wanted.limit <= MOST_ENTRIES:
+        order = [Order(depth + at, each.is_descending, each.is_descending) for at, each in enumerate(wanted.order)]
+        return entries, Wanted([], conjuncts, params, order=order, limit=wanted.limit)
+    return entries, Wanted([], conjuncts, params, limit=MOST_ENTRIES + 1)
+
+
+def read(asker: Asker, table: TableDef, keys: Tuples, wanted: Wanted) -> Parts:
+    """Returns fragments for the wanted rows whose keys begin with one of `keys`, which all have the same length."""
+    depth = len(keys[0])
+    locator = Keys(table, table.primary_key[:depth], depth)
+    is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
+    everywhere = [0] if table.id == CATALOG_TABLE else list(range(1, asker.shards + 1))
+    by_shard: dict[int, Tuples] = {}
+    for key in keys:
+        for shard in [locator.locate(key, asker.shards)[1]] if is_routed and everywhere != [0] else everywhere:
+            by_shard.setdefault(shard, []).append(key)
+    parts: Parts = {}
+    for shard, own in by_shard.items():
+        name, locks, step = f"s{shard}", _locks(asker, table, locator, own), MOST_VALUES // max(depth, 1)
+        if wanted.after is None or name in wanted.after:
+            after = wanted.after[name] if wanted.after else []
+            chunks = [own[at : at + step] for at in range(0, len(own), step)]
+            parts[name] = [_fragment(asker, table, each, wanted, after, locks) for each in chunks]
+    return parts
+
+
+def _locks(asker: Asker, table: TableDef, locator: Keys, keys: Tuples) -> list[Lock]:
+    intention, whole = ("IX", "SIX") if asker.writes else ("IS", "S")
+    if not keys[0] or len(keys) > MAX_KEYS:
+        return [Lock(table.id, b"", whole)]
+    mode = "X" if asker.writes and len(keys[0]) == len(table.primary_key) else whole
+    above = Lock(table.id, b"", intention)
+    return list(
+        {lock.key: lock for key in keys for lock in locator.locks(above, locator.path(key), intention, mode)}.values()
+    )
+
+
+def _fragment(
+    asker: Asker, table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value], locks: list[Lock]
+) -> Fragment:
+    names = [table.columns[at].sql for at in table.primary_key]
+    condition, params = _condition(table, keys, wanted, after)
+    order = ", ".join([_sort_key(table, each) for each in wanted.order] if wanted.after is None else names)
+    tail = (f" ORDER BY {order}" if order else "") + (f" LIMIT {wanted.limit}" if wanted.limit else "")
+    packed = f"SELECT count(*) AS found, {rows.packing(table)} AS packed FROM (SELECT * FROM "
+    head = f"SELECT found, CAST(packed AS BLOB), {'NULL' if wanted.after is None else _LAST} FROM ({packed}"
+    start, is_few = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= FEW_KEYS
+    return Fragment(
+        asker.statement,
+        f"{head}{table.physical}{condition}{tail}))",
+        params,
+        [(table.id, table.version)],
+        locks,
+        writes=False,
+        snapshot_sql=f"{head}{snapshot_of(table, len(params) + 1)}{condition}{tail}))",
+        point=is_few and len(keys[0]) == len(names),
+        rows=None if asker.wait == WAIT else RowLocks("X" if asker.writes else "S", asker.wait, 0),
+        condition=(start, start + len(condition)),
+        is_narrow=is_few,
+    )
+
+
+_LAST = "CAST(json_array(packed -> '$[#-1]') AS BLOB)"
+
+
+def _condition(table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value]) -> tuple[str, list[Value]]:
+    """Returns a WHERE clause and its parameters. It leaves out conditions that would need too many."""
+    names = [table.columns[at].sql for at in table.primary_key]
+    conjuncts = [each for each in wanted.conjuncts if last_parameter(each) <= MOST_VALUES]
+    keyed = names[: len(keys[0])]
+    others = [(own, tuples) for own, tuples in wanted.equal if not set(own) <= set(keyed)]
+    others = [(own, tuples) for own, tuples in others if last_parameter(",".join(own)) <= MOST_VALUES]
+    used = max(map(last_parameter, [*conjuncts, *(each for own, _ in others for each in own)]), default=0)
+    params = [None if isinstance(value, list) else value for value in wanted.params[:used]]
+    for compared, tuples in [(keyed, keys), *others]:
+        if compared and len(params) + len(compared) * len(tuples) <= 3 * MOST_VALUES:
+            conjuncts.append(one_of(compared, len(tuples), len(params)))
+            params += [value for values in tuples for value in values]
+    if after:
+        conjuncts.append(f"({', '.join(names)}) > {placeholders(len(names), 1, len(params))}")
+        params += after
+    if wanted.last:
+        conjuncts.append(_behind(table, wanted.order, wanted.last, len(params)))
+        params += wanted.last
+    return f" WHERE {joined('AND', conjuncts)}" if conjuncts else "", params
+
+
+def _behind(table: TableDef, order: Sequence[Order], last: list[Value], before: int) -> str:
+    """Returns the condition that a row comes after the values `last`, which follow `before` parameters."""
+    compared = [compared_of(table, each.column) for each in order]
+    if all(table.columns[each.column].not_null and each.is_descending == order[0].is_descending for each in order):
+        return f"({', '.join(compared)}) {'<' if order[0].is_descending else '>'} {placeholders(len(order), 1, before)}"
+    cases = []
+    for number, (each, name, value) in enumerate(zip(order, compared, last, strict=True), before + 1):
+        later = f"coalesce({name} {'<' if each.is_descending else '>'} ?{number}, {int(not each.nulls_first)})"
+        cases.append(f"WHEN {name} IS NOT ?{number} THEN {int(each.nulls_first) if value is None else later}")
+    return f"CASE {' '.join(cases)} ELSE 0 END"
+
+
+def one_of(compared: Sequence[str], count: int, before: int) -> str:
+    """Returns the condition that the expressions equal one of `count` tuples, which follow `before` parameters."""
+    marks = placeholders(len(compared), count, before)
+    if count == 1:
+        return f"({', '.join(compared)}) = {marks}"
+    return f"{compared[0]} IN ({marks})" if len(compared) == 1 else f"({', '.join(compared)}) IN (VALUES {marks})"
+
+
+def compared_of(table: TableDef, position: int) -> str:
+    column = table.columns[position]
+    return f"pg_numeric_key({column.sql})" if column.type == NUMERIC else column.sql
+
+
+def _sort_key(table: TableDef, order: Order) -> str:
+    nulls = "" if table.columns[order.column].not_null else " NULLS FIRST" if order.nulls_first else " NULLS LAST"
+    return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
+
+
+def by_keys(asker: Asker, table: TableDef, keys: Tuples) -> Parts:
+    """Returns fragments for the rows with these keys or key prefixes."""
+    return read(asker, table, keys, Wanted()) if keys else {}

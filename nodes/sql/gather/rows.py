@@ -1,0 +1,63 @@
+"""Packs rows for their way from the shards to PostgreSQL.
+
+A shard packs all rows of a fragment into one JSON text, so that no event loop has to touch a single row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from operator import itemgetter
+from typing import Any
+
+import msgspec
+
+from nodes.requests import Value
+from nodes.sql import types
+from nodes.sql.schema import BYTEA, ColumnDef, TableDef
+from nodes.sql.values import doubles
+
+Row = list[Value]
+Packed = list[bytes]
+"""Each item holds some rows of the same table. A row may be in several items."""
+
+_decode = msgspec.json.Decoder(list[list[Any]]).decode
+
+
+def packing(table: TableDef) -> str:
+    """Returns the engine's aggregate that packs rows."""
+    return f"json_group_array(json_array({', '.join([_packed(column) for column in table.columns])}))"
+
+
+def _packed(column: ColumnDef) -> str:
+    name = column.sql
+    if column.type == BYTEA:
+        return f"CASE WHEN {name} IS NOT NULL THEN hex({name}) END"
+    if column.type in types.FLOATS:  # JSON has neither -0 nor infinity
+        return f"CASE WHEN abs({name}) IN (0, 9e999) THEN pg_double_to_text({name}) ELSE {name} END"
+    return name
+
+
+def unpack(table: TableDef, packed: Iterable[bytes]) -> list[Row]:
+    """Returns each row once, in the engine's form and in the order of the keys."""
+    rows = [row for each in packed for row in _decode(each)]
+    for at, column in enumerate(table.columns):
+        if column.type == BYTEA or column.type in types.FLOATS:
+            for row in rows:
+                if (value := row[at]) is not None:
+                    row[at] = bytes.fromhex(value) if column.type == BYTEA else doubles.stored(float(value))
+    key_of = itemgetter(*table.primary_key)
+    by_key = {key_of(row): row for row in rows}
+    has_floats = any(table.columns[at].type in types.FLOATS for at in table.primary_key)  # NaN is a text
+    return [by_key[key] for key in sorted(by_key, key=repr if has_floats else None)]
+
+
+def pack(rows: Sequence[Row]) -> bytes:
+    return msgspec.json.encode([[_as_json(value) for value in row] for row in rows])
+
+
+def _as_json(value: Value) -> Value:
+    return value.hex() if isinstance(value, bytes) else repr(value) if isinstance(value, float) else value
+
+
+def key_of(table: TableDef, row: Row) -> tuple[Value, ...]:
+    return tuple([row[at] for at in table.primary_key])

@@ -1,0 +1,290 @@
+"""Finds out which rows a statement can depend on, from PostgreSQL's plan on the empty mirror.
+
+A plan is a correct way to answer the statement over any rows. So rows that it discards at a scan, or that cannot match
+in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
+
+1. A scan needs only the rows that pass its filter.
+2. A join on `x.a = y.b` needs only those rows of x whose `a` is among the gathered `y.b`, if it discards the rows of
+   x's side that match nothing. No LIMIT, window or DISTINCT ON may lie between the join and x.
+3. The same holds if `y.b` reaches the filter of x as the parameter of a subquery or a nested loop.
+4. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from nodes.errors import NotSupported
+from nodes.sql import tree, types
+from nodes.sql.fast.expressions import BYTEWISE, NOTHING, Names, Scope, Typed, Untranslatable, conjuncts, texts
+from nodes.sql.fast.select import FOR_UPDATE, WAITS
+from nodes.sql.plan import Equal, First, Order, Range, Scan, Stream
+from nodes.sql.schema import SKIP_LOCKED, TableDef
+from nodes.sql.tree import Node
+
+OUTER, INNER = "-2", "-1"  # a plan's variables refer to its two inputs by these numbers
+SIDES = {OUTER: "lefttree", INNER: "righttree"}
+JOINS = ("NESTLOOP", "HASHJOIN", "MERGEJOIN")
+# These tables are keyed by PostgreSQL's JoinType: inner, left, full, right, semi, anti, right semi and right anti.
+_DISCARDED = [(OUTER, INNER), (INNER,), (), (OUTER,), (OUTER, INNER), (INNER,), (OUTER, INNER), (OUTER,)]
+_DRIVING = [(OUTER, INNER), (OUTER,), (), (INNER,), (OUTER,), (OUTER,), (INNER,), (INNER,)]
+"""The rows of a driving side give their results one by one, independent of each other."""
+_ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
+_PASSING = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG")  # their variables are those of their inputs
+_KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
+_MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_SCALAR_SUBQUERY = "4"
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Says which column of which scan a variable comes from, and whether rule 2 may restrict that scan."""
+
+    scan: int
+    column: int
+    may_restrict: bool = True
+
+
+@dataclass
+class Scans:
+    """Collects the `scans` of a plan. `table_of` returns the number and the definition of the table with an id, or None
+    for a relation that only the mirror has."""
+
+    statement: Node
+    names: Names
+    parameters: int
+    table_of: Callable[[str], tuple[int, TableDef] | None]
+    scans: list[Scan] = field(default_factory=list)
+    _tables: list[TableDef] = field(default_factory=list)
+    _numbers: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
+    _places: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
+    _visited: set[int] = field(default_factory=set)
+
+    def collect(self) -> None:
+        self._visit(self.statement["planTree"], {})
+        for number, plan in enumerate(self.statement["subplans"] or (), 1):
+            if plan is not None and number not in self._visited:
+                self._visit(plan, {})
+
+    def _visit(self, node: Node, known: dict[str, Origin]) -> None:
+        """`known` holds the origins of the parameters that the node can see."""
+        for initial in node["initPlan"] or ():
+            plan = self._visit_subplan(initial, known)
+            if initial["subLinkType"] == _SCALAR_SUBQUERY:
+                known = _with(known, initial["setParam"], [self._origin(plan, plan["targetlist"][0]["expr"])])
+        self._add_scan(node, known)
+        for name in ("lefttree", "righttree", "subplan", "appendplans", "mergeplans"):
+            if name == "righttree" and (given := node.get("nestParams")):
+                origins = [self._origin(node, each["paramval"]) for each in given]
+                known = _with(known, [each["paramno"] for each in given], origins)
+            for child in [node[name]] if isinstance(node.get(name), dict) else node.get(name) or ():
+                self._visit(child, known)
+        if node[""] in JOINS:
+            self._add_join(node)
+        own = [value for name, value in node.items() if name not in _CHILDREN and type(value) is not str]
+        for sub in [each for each in tree.walk(own) if each[""] == "SUBPLAN"] if self.statement["subplans"] else ():
+            origins = [self._origin(node, each) for each in sub["args"] or ()]
+            self._visit_subplan(sub, _with(known, sub["parParam"], origins))
+
+    def _visit_subplan(self, sub: Node, known: dict[str, Origin]) -> Node:
+        plan: Node = self.statement["subplans"][int(sub["plan_id"]) - 1]
+        self._visited.add(int(sub["plan_id"]))
+        self._visit(plan, known)
+        return plan
+
+    def _origin(self, node: Node, expression: Node) -> Origin | None:
+        """Follows a variable of `node` down to its scan."""
+        variable = _bare(expression)
+        if variable[""] != "VAR" or int(variable["varattno"]) < 1:
+            return None
+        place = int(variable["varattno"]) - 1
+        if node[""] == "SEQSCAN" and id(node) in self._numbers:
+            number = self._numbers[id(node)]
+            return Origin(number, self._tables[number].visible[place])
+        below = node.get("subplan") or (variable["varno"] in SIDES and node[SIDES[variable["varno"]]])
+        if not below or node[""] not in _PASSING or node.get("groupingSets"):
+            return None
+        found = self._origin(below, below["targetlist"][place]["expr"])
+        if found is None or node[""] in (*_ROW_BY_ROW, "AGG", "GROUP"):  # a grouped column takes whole groups with it
+            return found
+        return Origin(found.scan, found.column, may_restrict=False)
+
+    # -- rules 1 and 3
+
+    def _add_scan(self, node: Node, known: dict[str, Origin]) -> None:
+        at = node.get("scanrelid", "0")
+        source = self.statement["rtable"][int(at) - 1] if at != "0" else {}
+        found = self.table_of(source["relid"]) if source.get("rtekind") == "0" else None
+        if found is None:
+            return
+        scan = Scan(found[0], writes=int(at) in tree.numbers(self.statement["resultRelations"]))
+        for mark in self.statement["rowMarks"] or ():
+            if mark["rti"] == at and mark["strength"] != "0":
+                scan.writes, scan.wait = scan.writes or int(mark["strength"]) >= FOR_UPDATE, WAITS[mark["waitPolicy"]]
+        if scan.wait == SKIP_LOCKED:
+            raise NotSupported(
+                "SKIP LOCKED in a statement with joins, subqueries or functions that shards cannot evaluate"
+            )
+        self._numbers[id(node)] = len(self.scans)
+        self.scans.append(scan)
+        self._tables.append(found[1])
+        self._places.append(int(at))
+        scope = Scope(self.names, found[1], self.parameters, at)
+        for part in conjuncts(node["qual"]) if node[""] == "SEQSCAN" else ():
+            with suppress(Untranslatable):
+                self._add_parameter(scan, scope, part, known)
+            with suppress(Untranslatable):
+                self._add_filter(scan, scope, part)
+
+    def _add_parameter(self, scan: Scan, scope: Scope, part: Node, known: dict[str, Origin]) -> None:
+        """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` for one of the client."""
+        if not self._is_equality(part):
+            return
+        for one, other in (part["args"], part["args"][::-1]):
+            given = _bare(other["arg"] if other[""] == "ARRAYCOERCEEXPR" and _is_relabelled(other) else other)
+            if given[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and other is part["args"][1]:
+                item = scope.translate(one)
+                if given["paramkind"] == "0" and item.uses_row and not item.may_fail:
+                    scan.equal.append(Equal(item.compared, item.type, item.column, array=int(given["paramid"]) - 1))
+            elif given[""] == "PARAM" and given["paramkind"] == "1" and part[""] == "OPEXPR":
+                self._link(scan, scope.translate(one), known.get(given["paramid"]))
+
+    def _add_filter(self, scan: Scan, scope: Scope, part: Node) -> None:
+        """A condition that can fail stays with PostgreSQL, which may never evaluate it."""
+        item = scope.translate(part)
+        if (equality := scope.equality(part)) and not equality[0].may_fail:
+            one, values = equality
+            constants = [value.constant for value in values if value.constant is not NOTHING]
+            computed = ", ".join([value.sql for value in values if value.constant is NOTHING])
+            scan.equal.append(
+                Equal(one.compared, one.type, one.column, constants, texts(computed) if computed else None)
+            )
+        if part[""] == "OPEXPR" and (operator := self.names.operator(part["opno"])) in _MIRRORED:
+            left, right = map(scope.translate, part["args"])
+            if left.uses_row != right.uses_row:
+                one, bound, operator = (left, right, operator) if left.uses_row else (right, left, _MIRRORED[operator])
+                scan.ranges.append(Range(one.compared, operator, texts(bound.compared)))
+        if not item.may_fail or _fails_for_all_rows(scope, part):
+            scan.conjuncts.append(item.sql)
+
+    # -- rule 2
+
+    def _add_join(self, node: Node) -> None:
+        for part in conjuncts(
+            [*(node.get("hashclauses") or ()), *(node.get("mergeclauses") or ()), *(node["joinqual"] or ())]
+        ):
+            for one, other in (
+                (part["args"], part["args"][::-1]) if part[""] == "OPEXPR" and self._is_equality(part) else ()
+            ):
+                side, target = _bare(one).get("varno"), self._origin(node, one)
+                is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _bare(other).get("varno")
+                if is_discarded and target is not None and target.may_restrict:
+                    item = Scope(self.names, self._tables[target.scan], 0).column_at(target.column)
+                    self._link(self.scans[target.scan], item, self._origin(node, other))
+
+    def _is_equality(self, part: Node) -> bool:
+        is_comparison = part[""] == "OPEXPR" or (part[""] == "SCALARARRAYOPEXPR" and part["useOr"] == "true")
+        return is_comparison and self.names.operator(part["opno"]) == "="
+
+    def _link(self, scan: Scan, item: Typed, source: Origin | None) -> None:
+        if source is None or not item.uses_row or item.may_fail or item.type not in types.NATIVE.values():
+            return
+        if types.family(self._tables[source.scan].columns[source.column].type) == types.family(item.type):
+            scan.equal.append(Equal(item.compared, item.type, item.column, source=(source.scan, source.column)))
+
+    # -- scans that need not be read whole
+
+    def first(self) -> First | None:
+        """Returns how the first rows of one scan can answer `ORDER BY … LIMIT`."""
+        top = self.statement["planTree"]
+        if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == "1":
+            return None
+        try:
+            scope = Scope(self.names, None, self.parameters)
+            bounds = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
+        except Untranslatable:
+            return None
+        scans, order, is_whole = self._leaders(top["lefttree"])
+        return First(scans[0], order, is_whole, texts(", ".join(bounds))) if scans else None
+
+    def stream(self) -> Stream | None:
+        """Returns how the result can be split into pages. The choice must be the same for each page, so it depends on
+        the text rather than on the plan: it is the table that gives the order, or else the first one that can serve."""
+        scans, order, is_whole = self._leaders(self.statement["planTree"])
+        if not scans:
+            return None
+        scan, named = min(scans, key=self._places.__getitem__), [each.column for each in order]
+        rest = [Order(at, False, False) for at in self._tables[scan].primary_key if at not in named]
+        return Stream(scan, order + rest) if is_whole or not rest else None
+
+    def _leaders(self, top: Node) -> tuple[list[int], list[Order], bool]:
+        """Returns the scans whose first rows in an order give the first results of `top`, that order, and whether it
+        has all sort keys. A nested loop keeps the order of its outer side, so the sort may lie below joins."""
+        node = top
+        while node[""] in _KEEPING_ORDER and (below := node.get("subplan") or node["lefttree"]):
+            node = below
+        if node[""] == "SORT":
+            scan, order = self._order(node)
+            return [scan] if scan in self.drivers(node["lefttree"]) else [], order, len(order) == int(node["numCols"])
+        is_sorted = any(each["ressortgroupref"] != "0" for each in self.statement["planTree"]["targetlist"] or ())
+        return [] if is_sorted and node[""] not in ("SEQSCAN", "HASHJOIN") else self.drivers(top), [], True
+
+    def _as_column_of(self, scan: int, origin: Origin) -> Origin:
+        """PostgreSQL may sort by either of two columns that an inner join makes equal."""
+        theirs = [each.source for each in self.scans[origin.scan].equal if each.column == origin.column]
+        ours = [each.column for each in self.scans[scan].equal if each.source == (origin.scan, origin.column)]
+        return next((Origin(scan, column) for column in ours if (scan, column) in theirs), origin)
+
+    def _order(self, sort: Node) -> tuple[int, list[Order]]:
+        """Returns the leading sort keys that are columns of one scan."""
+        scan, order = -1, []
+        fields = (sort[name] for name in ("sortColIdx", "sortOperators", "collations", "nullsFirst"))
+        for place, operator, collation, nulls_first in zip(*fields, strict=True):
+            origin = self._origin(sort, sort["targetlist"][int(place) - 1]["expr"])
+            if origin is not None and scan not in (-1, origin.scan):
+                origin = self._as_column_of(scan, origin)
+            if origin is None or scan not in (-1, origin.scan) or collation not in BYTEWISE:
+                break
+            sign, column = self.names.operator(operator), self._tables[origin.scan].columns[origin.column]
+            if sign not in ("<", ">") or column.type not in types.NATIVE.values():
+                break
+            scan = origin.scan
+            order.append(Order(origin.column, sign == ">", nulls_first == "true"))
+        return scan, order
+
+    def drivers(self, node: Node) -> list[int]:
+        """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result."""
+        if node[""] == "SEQSCAN" and id(node) in self._numbers:
+            number = self._numbers[id(node)]
+            return [number] if sum(scan.table == self.scans[number].table for scan in self.scans) == 1 else []
+        if node[""] in JOINS:
+            return [each for side in _DRIVING[int(node["jointype"])] for each in self.drivers(node[SIDES[side]])]
+        below = node.get("subplan") or node["lefttree"]
+        return self.drivers(below) if below and node[""] in _ROW_BY_ROW and "SORT" not in node[""] else []
+
+
+_CHILDREN = frozenset(("lefttree", "righttree", "subplan", "appendplans", "mergeplans", "initPlan"))
+
+
+def _bare(expression: Node) -> Node:
+    """Skips the casts that change nothing. One to CHAR or OID changes how values compare."""
+    while expression[""] == "RELABELTYPE" and int(expression["resulttype"]) in types.NATIVE:
+        expression = expression["arg"]
+    return expression
+
+
+def _is_relabelled(coercion: Node) -> bool:
+    return bool(_bare(coercion["elemexpr"])[""] == "CASETESTEXPR")
+
+
+def _fails_for_all_rows(scope: Scope, part: Node) -> bool:
+    """Returns whether only the operands that do not depend on the row can fail, or a pattern of LIKE."""
+    items = [scope.translate(each) for each in part["args"]] if part[""] == "OPEXPR" else []
+    return bool(items) and not any(item.may_fail and item.uses_row for item in items)
+
+
+def _with(known: dict[str, Origin], ids: list[str] | None, origins: list[Origin | None]) -> dict[str, Origin]:
+    given = dict(zip(map(str, tree.numbers(ids)), origins, strict=False))
+    return {id: origin for id, origin in {**known, **given}.items() if origin is not None}

@@ -1,0 +1,171 @@
+"""Defines the computations between two reads of a gathered statement.
+
+Each is plain data with a `run` method. The gateway runs it on its event loop if its `size` is small, and in a helper
+process otherwise (nodes/gateway/gathering.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.requests import Value
+from nodes.sql import types
+from nodes.sql.binding import MAX_KEYS
+from nodes.sql.gather import indexes, reads, rows
+from nodes.sql.gather.reads import Asker, Parts, Reading, Wanted
+from nodes.sql.gather.rows import Packed, Row
+from nodes.sql.plan import Equal, Order, Scan, Stored, Texts
+from nodes.sql.schema import TableDef
+from nodes.sql.values.functions import evaluate
+
+VALUE_BYTES = 20  # the size that a value counts as
+
+
+class Locate(msgspec.Struct, array_like=True, tag="locate"):
+    """Returns the Reading for a scan. `sources` has the table and the rows of each scan that restricts this one.
+    The last five fields are as in `Wanted`."""
+
+    answer: ClassVar[Any] = Reading
+
+    asker: Asker
+    stored: Stored
+    scan: Scan
+    values: list[Any]
+    parameters: list[str]
+    sources: dict[int, tuple[TableDef, Packed]] = {}
+    order: list[Order] = []
+    limit: int = 0
+    is_whole: bool = True
+    after: dict[str, list[Any]] | None = None
+    last: list[Any] | None = None
+
+    @property
+    def size(self) -> int:
+        lists = [self.values, *(e.constants for e in self.scan.equal), *(v for v in self.values if isinstance(v, list))]
+        packed = [each for _, packed in self.sources.values() for each in packed]
+        return VALUE_BYTES * sum(map(len, lists)) + sum(map(len, [*packed, *self.scan.conjuncts]))
+
+    def run(self, _: object = None) -> Reading:
+        scan, equal = self.scan, []
+        for each in scan.equal:
+            if (values := self._values(each)) is not None:
+                found = dict.fromkeys(types.comparable(each.type, value) for value in values if value is not None)
+                equal.append(([each.compared], [(value,) for value in found]))
+        ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]
+        wanted = Wanted(equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_whole, self.after)
+        wanted.last = self.last
+        return reads.find(self.asker, self.stored, wanted)
+
+    def _values(self, equal: Equal) -> Sequence[Value] | None:
+        """Returns None if the values are not known."""
+        if equal.source is not None:
+            source = self.sources.get(equal.source[0])
+            return None if source is None else [row[equal.source[1]] for row in rows.unpack(*source)]
+        if equal.array >= 0:
+            given = self.values[equal.array]
+            is_flat = isinstance(given, list) and not any(isinstance(each, list) for each in given)
+            return (
+                given
+                if is_flat and types.family(self.parameters[equal.array][:-2]) == types.family(equal.type)
+                else None
+            )
+        if equal.computed is not None and equal.computed.current.count(",") > MAX_KEYS:
+            return None
+        return equal.constants + (self._compute(equal.computed) if equal.computed is not None else [])
+
+    def _compute(self, texts: Texts) -> list[Value]:
+        return Compute(texts, self.values).run()
+
+
+class Compute(msgspec.Struct, array_like=True, tag="compute"):
+    """Evaluates expressions over the parameters of a statement."""
+
+    answer: ClassVar[Any] = list[Any]
+
+    texts: Texts
+    values: list[Any]
+
+    @property
+    def size(self) -> int:
+        return len(self.texts.current)
+
+    def run(self, _: object = None) -> list[Value]:
+        scalars = [None if isinstance(each, list) else each for each in self.values[: self.texts.values]]
+        return evaluate(self.texts.current, scalars)
+
+
+class Follow(msgspec.Struct, array_like=True, tag="follow"):
+    """Returns the fragments that read the rows to which some entries of an index point."""
+
+    answer: ClassVar[Any] = Parts
+
+    asker: Asker
+    table: TableDef
+    index: TableDef
+    entries: Packed
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.entries))
+
+    def run(self, _: object = None) -> Parts:
+        keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]
+        return reads.by_keys(self.asker, self.table, keys)
+
+
+class Again(msgspec.Struct, array_like=True, tag="again"):
+    """Returns the fragments that read these rows again by their keys."""
+
+    answer: ClassVar[Any] = Parts
+
+    asker: Asker
+    table: TableDef
+    packed: Packed
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.packed))
+
+    def run(self, _: object = None) -> Parts:
+        return reads.by_keys(
+            self.asker, self.table, [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)]
+        )
+
+
+class Cut(msgspec.Struct, array_like=True, tag="cut"):
+    """Keeps only the rows that certainly come first, when each shard has sent its first `limit` rows. Unless the order
+    `is_whole`, the rows that equal the last one are dropped too, because others like them may be missing."""
+
+    answer: ClassVar[Any] = bytes
+
+    table: TableDef
+    packed: Packed
+    order: list[Order]
+    is_whole: bool
+    limit: int
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.packed))
+
+    def run(self, _: object = None) -> bytes:
+        found = rows.unpack(self.table, self.packed)
+        for order in reversed(self.order):
+            found.sort(key=lambda row, order=order: self._sort_key(order, row), reverse=order.is_descending)  # type: ignore[misc]
+        found = found[: self.limit]
+        if not self.is_whole and found:
+            last = [self._sort_key(order, found[-1]) for order in self.order]
+            found = [row for row in found if [self._sort_key(order, row) for order in self.order] != last]
+        return rows.pack(found)
+
+    def _sort_key(self, order: Order, row: Row) -> bytes:
+        return sort_key(self.table, order, types.comparable(self.table.columns[order.column].type, row[order.column]))
+
+
+def sort_key(table: TableDef, order: Order, compared: Value) -> bytes:
+    """Returns bytes that sort like a comparable value. The caller reverses a descending order."""
+    is_least = compared is None and order.nulls_first != order.is_descending
+    return b"" if is_least else indexes.encode(table.columns[order.column].type, compared)

@@ -1,0 +1,210 @@
+"""Turns a client's text into the one that PostgreSQL gets, and finds out what kind of statement it is.
+
+It only splits the text into tokens. It numbers `?` and `:name` parameters, and removes what PostgreSQL must not see:
+EXPLAIN, SHARD BY and CONCURRENTLY. CURRENT_TIMESTAMP and its relatives become calls, which give the transaction's time.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from nodes.errors import BadRequest, NotSupported, TooLarge
+from nodes.requests import Params
+from nodes.sql.types import check_text
+
+MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
+NUMBERED, MARKS, NAMED = range(3)
+QUERY, DDL, CONSTRAINTS = "query", "ddl", "constraints"
+
+_TOKEN = re.compile(
+    r"""\s++|--[^\r\n]*+|(?P<comment>/\*)|(?P<token>[eE]'(?:[^'\\]|\\.|'')*+'?|(?:'[^']*+'?)++|(?:"[^"]*+"?)++
+    |(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)|::|[:$]?\w[\w$]*+|.)""",
+    re.S | re.X,
+)
+_COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
+_WORD = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
+_NUMBERED = re.compile(r"\$[0-9]+")
+_CLOCKS = frozenset(("current_timestamp", "current_date", "current_time", "localtimestamp", "localtime"))
+_LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz")
+_DDL = re.compile(
+    r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
+    r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
+)
+_OTHER_STATEMENTS = re.compile(
+    "abort|alter|analy[sz]e|begin|call|checkpoint|close|cluster|commit|copy|create|deallocate|declare|discard|do|drop"
+    "|end|execute|explain|fetch|grant|import|listen|load|lock|move|notify|prepare|reassign|refresh|reindex|release"
+    "|reset|revoke|rollback|savepoint|security|set|show|start|unlisten|vacuum|comment|truncate"
+)
+
+
+class Token(NamedTuple):
+    word: str  # in lower case, unless it is quoted
+    start: int
+    end: int
+
+
+class Text(NamedTuple):
+    """`sql` is for PostgreSQL. `names` lists the `:name` parameters by first use, and is None for positional ones.
+    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo the changes of length."""
+
+    sql: str
+    kind: str
+    names: list[str] | None = None
+    listed: tuple[str, ...] | None = None
+    is_explained: bool = False
+    shifts: tuple[tuple[int, int], ...] = ()
+
+    def position(self, position: int) -> int:
+        """Converts a position in `sql` to the one in the client's text."""
+        return position - sum(grown for start, grown in self.shifts if start < position - 1)
+
+
+def style_of(params: Params) -> int:
+    """`?` and `:` also have a meaning in PostgreSQL, so they mark parameters only if the request has such ones."""
+    return NUMBERED if not params else NAMED if isinstance(params, dict) else MARKS
+
+
+def read(sql: str, style: int) -> Text:
+    """Raises BadRequest for a text that is too long, or that is a kind of statement which the store does not run."""
+    if len(sql) > MAX_LENGTH:
+        raise TooLarge(f"a statement has over {MAX_LENGTH} characters: send many rows in several statements")
+    tokens = _one_statement(_tokens(check_text(sql)))
+    skipped = _explain_length(tokens)
+    edits = [(Token("", 0, tokens[skipped].start), "")] if skipped else []
+    tokens = tokens[skipped:]
+    kind, listed, names = _kind(tokens, bool(skipped)), None, None
+    if kind == CONSTRAINTS:
+        return Text(tokens[-1].word, kind, listed=_name_list(tokens[2:-1]))
+    if kind == DDL:
+        listed = _remove_own_clauses(tokens, edits)
+    else:
+        names = _number_parameters(sql, tokens, style, edits)
+    _call_clocks(tokens, edits)
+    pieces, shifts, end, grown = [], [], 0, 0
+    for token, new in sorted(edits, key=lambda edit: edit[0].start):
+        pieces += [sql[end : token.start], new]
+        shifts.append((token.start + grown if new else -1, len(new) - (token.end - token.start)))
+        end, grown = token.end, grown + shifts[-1][1]
+    return Text("".join(pieces) + sql[end:], kind, names, listed, bool(skipped), tuple(shifts))
+
+
+def mentioned(sql: str) -> set[str]:
+    """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
+    words = {name(bare) for _, bare in _WORD.findall(sql) if bare}
+    for token in _tokens(sql) if '"' in sql else ():
+        if '"' in token.word:
+            words.update(name(f'"{quoted}"') for quoted, _ in _WORD.findall(token.word) if quoted)
+    return words | {word[1:] for word in words if word.startswith("_")}  # `_x` is the array of the type x
+
+
+def _creates_from_query(words: list[str]) -> bool:
+    depth = 0
+    for word in words if words[:2] == ["create", "table"] else ():
+        depth += (word == "(") - (word == ")")
+        if word == "as" and not depth:
+            return True
+    return False
+
+
+def name(word: str) -> str:
+    """Folds and shortens an identifier as PostgreSQL does."""
+    folded = word[1:-1].replace('""', '"') if word[0] == '"' else word.translate(_LOWER)
+    return folded if len(folded) < 16 else folded.encode()[:63].decode(errors="ignore")
+
+
+def _tokens(sql: str) -> list[Token]:
+    found, at = [], 0
+    while match := _TOKEN.match(sql, at):
+        at = match.end()
+        if word := match["token"]:
+            found.append(Token(word if word[-1] in "\"'" else word.translate(_LOWER), match.start(), at))
+        depth = 1 if match["comment"] else 0
+        while depth and (edge := _COMMENT_EDGE.search(sql, at)):
+            depth, at = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]], edge.end()
+    return found
+
+
+def _one_statement(tokens: list[Token]) -> list[Token]:
+    while tokens and tokens[-1].word == ";":
+        tokens.pop()
+    if not tokens:
+        raise BadRequest("the statement is empty", sqlstate="42601")
+    if any(token.word == ";" for token in tokens):
+        raise NotSupported("several statements in one text: send them as a list")
+    return tokens
+
+
+def _explain_length(tokens: list[Token]) -> int:
+    """Returns how many tokens belong to EXPLAIN and its options."""
+    words = [token.word for token in tokens[:50]]
+    if words[0] != "explain" or len(words) < 3:
+        return 0
+    at = words.index(")") + 1 if words[1] == "(" and ")" in words and words[2] not in ("select", "with") else 1
+    if {"json", "xml", "yaml"} & {word.strip("'") for word in words[:at]}:
+        raise NotSupported("a FORMAT of EXPLAIN other than TEXT")
+    while at < len(words) and words[at] in ("analyze", "analyse", "verbose"):
+        at += 1
+    return min(at, len(tokens) - 1)
+
+
+def _kind(tokens: list[Token], is_explained: bool) -> str:
+    head = " ".join([token.word for token in tokens[:8]])
+    if _DDL.match(head) and not is_explained:
+        return DDL
+    if head.startswith("set constraints ") and tokens[-1].word in ("deferred", "immediate") and not is_explained:
+        return CONSTRAINTS
+    if _OTHER_STATEMENTS.fullmatch(tokens[0].word):
+        words = [token.word for token in tokens[: 2 if tokens[0].word in ("create", "alter", "drop") else 1]]
+        raise NotSupported(f"{' '.join(words).upper():.40} as a statement; docs/sql.md lists the supported ones")
+    return QUERY
+
+
+def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tuple[Token, str]]) -> list[str] | None:
+    numbered = [token.word[1:] for token in tokens if _NUMBERED.fullmatch(token.word)]
+    if wrong := [number for number in numbered if len(number) > 9 or int(number) > MAX_PARAMETERS]:
+        raise BadRequest(f"there is no parameter ${wrong[0]:.20}", sqlstate="42P02")
+    if numbered or style == NUMBERED:
+        return None
+    numbers: dict[str, int] = {}
+    for token in tokens:
+        is_name = token.word[0] == ":" and token.word[1:].isidentifier()
+        if is_name if style == NAMED else token.word == "?":
+            key = sql[token.start + 1 : token.end] if is_name else str(token.start)
+            edits.append((token, f" ${numbers.setdefault(key, len(numbers) + 1)} "))
+    if not numbers and any(token.word == "%" and sql.startswith(("s", "("), token.end) for token in tokens):
+        raise BadRequest("% does not mark a parameter here: write $1, ? or :name", sqlstate="42601")
+    if len(numbers) > MAX_PARAMETERS:
+        raise TooLarge(f"a statement has over {MAX_PARAMETERS} parameters")
+    return list(numbers) if style == NAMED and numbers else None
+
+
+def _call_clocks(tokens: list[Token], edits: list[tuple[Token, str]]) -> None:
+    for at, token in enumerate(tokens):
+        if token.word in _CLOCKS and tokens[at - 1].word not in ("as", "."):
+            has_precision = at + 1 < len(tokens) and tokens[at + 1].word == "("
+            edits.append((token, f'"{token.word}"' + ("" if has_precision else "()")))
+
+
+def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
+    """Returns the columns of SHARD BY. No index blocks writers, so CONCURRENTLY makes no difference."""
+    words = [token.word for token in tokens]
+    if _creates_from_query(words):
+        raise NotSupported("CREATE TABLE AS: create the table, and then use INSERT … SELECT")
+    if words[:2] == ["create", "schema"] and {"create", "grant"} & set(words[2:]):
+        raise NotSupported("statements within CREATE SCHEMA: send them as a list")
+    edits += [(tokens[at], "") for at in (2, 3) if words[at - 1 : at + 1] == ["index", "concurrently"]]
+    for at in range(len(words) if words[:2] == ["create", "table"] else 0):
+        if words[at : at + 3] == [")", "shard", "by"]:
+            if words[at + 3 : at + 4] != ["("] or words[-1] != ")":
+                raise BadRequest("SHARD BY takes a list of columns in parentheses", sqlstate="42601")
+            edits.append((Token("", tokens[at + 1].start, tokens[-1].end), ""))
+            return _name_list(tokens[at + 4 : -1])
+    return None
+
+
+def _name_list(tokens: list[Token]) -> tuple[str, ...]:
+    words = [token.word for token in tokens]
+    if len(words) % 2 == 0 or set(words[1::2]) - {","} or not all(map(_WORD.fullmatch, words[::2])):
+        raise BadRequest("syntax error in a list of names", sqlstate="42601")
+    return tuple([name(word) for word in words[::2]])

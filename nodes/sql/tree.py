@@ -1,0 +1,137 @@
+"""Parses the typed trees that PostgreSQL prints of a statement, a plan or a stored expression (`nodeToString`).
+
+A node becomes a dict of its fields, with its kind under "". A list becomes a list, `<>` becomes None, and everything
+else stays a string. Names in a tree are not reliable, because PostgreSQL wraps its lines. Only ids are used.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+from nodes.errors import NotSupported
+from nodes.requests import Value
+from nodes.sql import types
+from nodes.sql.schema import BOOLEAN, BYTEA, DATE, DOUBLE, INT, NUMERIC, REAL, SMALLINT, UUID
+from nodes.sql.values import doubles, moments, numerics
+
+Node = dict[str, Any]
+
+_TOKEN = re.compile(r":constvalue\s\d+\s\[[^\]]*+\]|[(){}]|(?:[^ \n(){}\\]++|\\.)++", re.S)
+_CUT_WORD = re.compile(r"^[^ \n]{78}\n", re.M)
+_SINCE_2000 = 946_684_800_000_000  # PostgreSQL counts microseconds from this moment
+_BY_VALUE = {**dict.fromkeys((*types.STORED_AS_INTEGERS, BOOLEAN), 8), DATE: 4, REAL: 4, SMALLINT: 2, INT: 4}
+
+
+def parse(text: str, is_wrapped: bool = True) -> Any:
+    """Returns the node or the list in `text`. A stored expression is not wrapped into lines."""
+    if is_wrapped and _CUT_WORD.search(text):
+        raise NotSupported("a long name with this many special characters")
+    parents: list[tuple[Any, str]] = []
+    inside: Any = []
+    field = ""  # the field of the node `inside` that gets the next value
+    tokens = iter(_TOKEN.findall(text))
+    for token in tokens:
+        value: Any = token
+        if token == "{" or token == "(":
+            parents.append((inside, field))
+            inside, field = {"": next(tokens)} if token == "{" else [], ""
+            continue
+        if token == "}" or token == ")":
+            value = inside
+            inside, field = parents.pop()
+        elif not field and type(inside) is dict:
+            if token[-1] == "]":
+                inside["datum"] = bytes([int(byte) & 255 for byte in token.split()[3:-1]])
+            else:
+                field = token.rpartition(".")[2].removeprefix(":")
+            continue
+        elif token == "<>":
+            value = None
+        if field:
+            inside[field], field = value, ""
+        else:
+            inside.append(value)
+    return inside[0]
+
+
+def walk(tree: Any) -> Iterator[Node]:
+    """Yields every node of a tree or a list."""
+    left = [tree]
+    while left:
+        item = left.pop()
+        if type(item) is dict:
+            yield item
+            left += [value for value in item.values() if type(value) is not str]
+        elif type(item) is list:
+            left += item
+
+
+def numbers(items: list[str] | None) -> list[int]:
+    """Returns a list of integers, ids or bits, without the letter in front that says which."""
+    return [int(item) for item in items or () if not item.isalpha()]
+
+
+def constant(type: str, datum: bytes) -> Value:
+    """Converts a constant of a native type from PostgreSQL's memory to the engine's form."""
+    if type in types.FLOATS:
+        return doubles.stored(struct.unpack_from("<f" if type == REAL else "<d", datum)[0])
+    if type in _BY_VALUE:
+        return _from_number(type, int.from_bytes(datum[: _BY_VALUE[type]], "little", signed=True))
+    if type == UUID:
+        return str(uuid.UUID(bytes=datum[:16]))
+    content = datum[1 if datum[0] & 1 else 4 : _length(datum)]
+    return _numeric(content) if type == NUMERIC else content if type == BYTEA else content.decode()
+
+
+def elements(type: str, datum: bytes) -> list[Value]:
+    """Converts a constant array to a flat list of its elements, without the NULLs."""
+    dimensions, offset = struct.unpack_from("<ii", datum, 4)
+    at = offset or -(-(16 + 8 * dimensions) // 8) * 8
+    width = 1 if type == BOOLEAN else 16 if type == UUID else 8 if type == DOUBLE else _BY_VALUE.get(type)
+    found = []
+    while at < len(datum):
+        size = width or -(-_length(datum[at : at + 4]) // 4) * 4
+        found.append(constant(type, datum[at : at + size]))
+        at += size
+    return found
+
+
+def _length(datum: bytes) -> int:
+    """Returns the length of a value of variable size, including its header."""
+    return datum[0] >> 1 if datum[0] & 1 else int.from_bytes(datum[:4], "little") >> 2
+
+
+def _from_number(type: str, number: int) -> Value:
+    if type == BOOLEAN:
+        return bool(number)
+    if type not in types.MOMENTS:
+        return number
+    if abs(number) >= (1 << 8 * _BY_VALUE[type] - 1) - 1:
+        return moments.INFINITE["infinity" if number > 0 else "-infinity"]
+    return moments.check(number * (moments.DAY if type == DATE else 1) + _SINCE_2000)
+
+
+def _numeric(content: bytes) -> str:
+    """Decodes a header and digits in base 10,000 (PostgreSQL's numeric.c)."""
+    (head,) = struct.unpack_from("<H", content)
+    if head >= 0xC000:
+        return {0xC000: numerics.NAN, 0xD000: "Infinity", 0xF000: "-Infinity"}[head]
+    if head & 0x8000:
+        is_negative, scale, weight, rest = head & 0x2000, head >> 7 & 63, (head & 63) - (head & 64), content[2:]
+    else:
+        is_negative, scale, (weight,), rest = (
+            head & 0x4000,
+            head & 0x3FFF,
+            struct.unpack("<h", content[2:4]),
+            content[4:],
+        )
+    units = 0
+    for (digit,) in struct.iter_unpack("<h", rest):
+        units = units * 10_000 + digit
+    shift = 4 * (weight + 1 - len(rest) // 2) + scale
+    units = units * 10**shift if shift >= 0 else units // 10**-shift
+    return numerics.stored(numerics.Number(-units if is_negative else units, scale))

@@ -1,0 +1,9 @@
+"""The shop is the simulator's workload of gathered statements, constraints, sequences and schema changes with passes.
+
+`model.py` has its statements and their serial meaning, `traffic.py` draws its requests, and `checks.py` has the checks
+that comparing the answers with a serial execution does not make.
+"""
+
+from tests.sim.shop import probes
+
+__all__ = ["probes"]

@@ -1,0 +1,174 @@
+"""Draws the shop's requests and interactive transactions. They come in bursts on few rows, so that they conflict."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
+from uuid import UUID
+
+from nodes.gateway import gathering, schema_changes
+from tests.sim.faults import FAULTS_FOR
+from tests.sim.operations import READS, Steps
+from tests.sim.sessions import Client
+from tests.sim.shop import checks
+from tests.sim.shop.model import SCHEMA
+from tests.sim.timeline import MS
+
+if TYPE_CHECKING:
+    from tests.sim.simulation import Simulation
+
+SEEDS = range(2, 1 << 62, 3)  # these have a shop beside the faults of their profile, in which many requests fail
+BUSY = range(1_000_000_000, 1 << 62)  # these have the profile "shop", with few faults and many more requests
+OWNERS, ORDERS, STOCK, KINDS = 4, 6, 8, 30
+MAILS = "abcde"
+PAGE_ROWS = 2
+INDEXES = (["UNIQUE", "stock_once"], ["UNIQUE", "stock_once"], *(["", f"stock_{number}"] for number in range(6)))
+
+Step = tuple[str, list[Any]]
+
+
+class Draws:
+    """Each of the `kinds` returns requests that begin together."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self.rng = rng
+        self.kinds = {
+            self.claims: 3, self.orphans: 4, self.deferred: 2, self.skew: 2, self.totals: 3, self.views: 1,
+            self.numbers: 2, self.passes: 5, self.anything: 3,
+        }  # fmt: skip
+
+    def draw(self) -> list[Steps]:
+        return self.rng.choices(list(self.kinds), list(self.kinds.values()))[0]()
+
+    def claims(self) -> list[Steps]:
+        mail = self.rng.choice(MAILS)
+        return [[self._claim(mail)] for _ in range(3)]
+
+    def _claim(self, mail: str) -> Step:
+        return self.rng.choice(("sign", "offer", "visit", "visit", "rename")), [self.rng.randrange(OWNERS + 2), mail]
+
+    def orphans(self) -> list[Steps]:
+        """An owner leaves while orders come, and returns."""
+        rng, owner = self.rng, self.rng.randrange(OWNERS)
+        orders: list[Steps] = [[(rng.choice(("order", "pass")), [rng.randrange(ORDERS + 4), owner])] for _ in range(3)]
+        return [[("leave", [owner])], *orders, [("offer", [owner, rng.choice(MAILS)])]]
+
+    def deferred(self) -> list[Steps]:
+        """A note may come before its order, and go after it."""
+        rng, id = self.rng, self.rng.randrange(ORDERS + 4)
+        comes: Steps = [("note", [id, id]), ("order", [id, rng.randrange(OWNERS)])]
+        goes: Steps = [("remove", ["orders", id]), ("remove", ["notes", id])]
+        return [comes[: rng.randint(1, 2)], goes[: rng.randint(1, 2)]]
+
+    def skew(self) -> list[Steps]:
+        """Each request searches an index where the other one adds an entry."""
+        one, other = self.rng.sample(range(OWNERS), 2)
+        return [[("bought", [a]), ("order", [self.rng.randrange(10, 999), b])] for a, b in ((one, other), (other, one))]
+
+    def totals(self) -> list[Steps]:
+        return [[self._spend()], [self._join()], [self._spend()], [self._join()], [self._join()]]
+
+    def _spend(self) -> Step:
+        return "spend", [self.rng.randrange(ORDERS)]
+
+    def _join(self) -> Step:
+        return ("worths", []) if self.rng.random() < 0.5 else ("worth", [self.rng.choice(MAILS)])
+
+    def views(self) -> list[Steps]:
+        return [[("reward", [self.rng.randrange(100)])], *([("perks", [])] for _ in range(4))]
+
+    def numbers(self) -> list[Steps]:
+        """Requests share a sequence's transaction only if three of them meet at one node."""
+        return [[self._count()] for _ in range(4)] if self.rng.random() < 0.5 else [[("ticket", [])]] * 9
+
+    def _count(self) -> Step:
+        return ("ticket", []) if self.rng.random() < 0.4 else ("draw", [self.rng.randint(1, 3)])
+
+    def passes(self) -> list[Steps]:
+        rng = self.rng
+        index: Step = ("index", rng.choice(INDEXES))
+        rewrite: Step = ("rewrite", [rng.choice(("INT", "BIGINT"))])
+        change = rng.choice((index, index, index, index, rewrite, rewrite, ("unindex", index[1][1:])))
+        return [[change], *([self._of_stock()] for _ in range(8))]
+
+    def _of_stock(self) -> Step:
+        id, kind = self.rng.randrange(STOCK + 2), self.rng.randrange(KINDS)
+        sort: Step = ("sort", [id, kind])
+        others: Steps = [("stock", [id, kind]), ("remove", ["stock", id]), ("kind", [id]), ("restock", [kind])]
+        return self.rng.choice((sort, sort, sort, *others))
+
+    def anything(self) -> list[Steps]:
+        return [[self.step() for _ in range(self.rng.randint(1, 3))]]
+
+    def step(self) -> Step:
+        rng = self.rng
+        others: Steps = [("whose", [rng.choice(MAILS)]), ("perks", []), self._of_stock(), self._count()]
+        kind = rng.choice((self.claims, self.orphans, self.deferred, self.skew, self.totals, lambda: [others]))
+        return rng.choice(rng.choice(kind()))
+
+
+class ShopClient(Client):
+    def _step(self) -> Step:
+        return Draws(self.rng).step()
+
+
+class Shop:
+    """Runs the shop beside the bank, in some runs."""
+
+    def __init__(self, simulation: Simulation, seed: int) -> None:
+        self.simulation = simulation
+        self.rng = simulation.schedule.rng
+        self.is_open = seed in SEEDS or simulation.profile == "shop"
+
+    @contextmanager
+    def small_pages(self) -> Iterator[None]:
+        with patch.object(gathering, "PAGE_ROWS", PAGE_ROWS), patch.object(schema_changes, "PAGE_ROWS", PAGE_ROWS):
+            yield
+
+    def set_up(self) -> None:
+        if self.is_open:
+            rows: Steps = [("sign", [id, MAILS[id]]) for id in range(OWNERS)]
+            rows += [("order", [id, id % OWNERS]) for id in range(ORDERS)]
+            self.simulation._until_committed([("schema", [sql]) for sql in SCHEMA])
+            self.simulation._until_committed(rows + [("stock", [id, id]) for id in range(STOCK)])
+
+    def plan(self, within: int) -> None:
+        rng, at = self.rng, self.simulation.schedule.at
+        bursts, within = (60, FAULTS_FOR) if self.simulation.profile == "shop" else (rng.randint(6, 12), within // 2)
+        for _ in range(bursts if self.is_open else 0):
+            burst, spread = rng.randint(0, within), rng.choice((1, 5, 40, 100))
+            for steps in Draws(rng).draw():
+                at(burst + rng.randint(0, spread * MS), "request of the shop", partial(self._request, steps))
+            if rng.random() < 0.2:
+                at(max(0, burst - 20 * MS), "interactive transaction of the shop", self._begin)
+
+    def _request(self, steps: Steps) -> None:
+        simulation, rng = self.simulation, self.rng
+        node, way = rng.choice(simulation.cluster.here()), rng.random()
+        reads_rows = all(word in READS and word != "perks" for word, _ in steps)  # the past is read with today's views
+        if way < 0.15 and reads_rows:
+            simulation.stale.ask(steps, node, rng.choice((100, 1_000)), simulation.set_up_at)
+        elif way < 0.15:
+            simulation.submit(steps, node, key=str(UUID(int=rng.getrandbits(128))))
+        elif not (reads_rows and simulation.past.takes(steps)):
+            simulation.submit_any(steps)
+
+    def _begin(self) -> None:
+        client = ShopClient(self.simulation, random.Random(self.rng.getrandbits(64)), 100 + self.rng.randrange(900))
+        self.simulation.sessions.clients.append(client)
+        client.begin()
+
+    def look_at_all(self) -> None:
+        """Reads every table, and then every row again through the indexes."""
+        if self.is_open:
+            steps: Steps = [("dump", [name]) for name in ("owners", "orders", "notes", "stock")]
+            steps += [("whose", [mail]) for mail in MAILS] + [("bought", [id]) for id in range(OWNERS + 2)]
+            self.simulation._until_committed([*steps, ("worths", []), ("perks", [])])
+
+    def check(self) -> None:
+        if self.is_open:
+            checks.check(self.simulation.truth, self.simulation.operations)

@@ -1,0 +1,164 @@
+"""Plays the faults of gathered statements and schema changes that are too rare in random runs."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from nodes import ids
+from nodes.constants import Constants
+from nodes.errors import ConstraintViolation, Unavailable
+from nodes.replicas.driver import Driver
+from nodes.requests import Reply
+from nodes.wire.protocol import COMMIT, RUN
+from tests.sim.opened import begun
+from tests.sim.operations import Operation, Steps, shard_of
+from tests.sim.shop.traffic import SEEDS
+from tests.sim.simulation import Simulation
+from tests.sim.timeline import MS, SECOND
+
+BRIEF = Constants(history_kept_ms=1_000, watermark_every_ms=300)
+
+
+@pytest.fixture
+def simulation() -> Iterator[Simulation]:
+    simulation = Simulation(SEEDS[0], "calm", constants=BRIEF)
+    with closing(simulation.cluster):
+        simulation.shop.set_up()
+        simulation.cluster.run(SECOND)
+        yield simulation
+
+
+def until(simulation: Simulation, holds: Callable[[], Any]) -> None:
+    for _ in range(20_000):
+        if holds():
+            return
+        simulation.cluster.run(MS)
+    raise AssertionError("it has not happened within 20 s")
+
+
+def told(simulation: Simulation, operation: Operation) -> Any:
+    until(simulation, lambda: operation.told)
+    return operation.told
+
+
+def depose(simulation: Simulation, shard: str) -> tuple[int, int]:
+    """Cuts a leader off from its followers, which elect another one. Returns the old leader and the new one."""
+    cluster, code = simulation.cluster, ids.group_code(shard)
+
+    def leaders() -> set[int]:
+        return {each.node for each in cluster.drivers() if each.groups[code].served_epoch}
+
+    (old,) = leaders()
+    cluster.nodes[old].tick_factor = 50
+    for other in set(cluster.nodes) - {old}:
+        cluster.weather.cut_logs |= {(old, other, code), (other, old, code)}
+    until(simulation, lambda: len(leaders()) == 2)
+    (new,) = leaders() - {old}
+    return old, new
+
+
+def on_shard(simulation: Simulation, shard: int) -> int:
+    return next(id for id in range(10, 99) if shard_of(id, simulation.shards) == shard)
+
+
+@pytest.mark.parametrize("is_interactive", [False, True])
+@pytest.mark.parametrize("word", ["order", "note"])
+def test_a_deposed_leader_causes_no_error_that_has_ceased_to_be_true(
+    simulation: Simulation, word: str, is_interactive: bool
+) -> None:
+    """The parent exists, but its shard's old leader does not know that. The key of a note is checked at the commit."""
+    parent, child = on_shard(simulation, 1), on_shard(simulation, 2)
+    old, new = depose(simulation, "s1")
+    made = told(simulation, simulation.submit([("sign", [parent, "z"]), ("order", [parent, parent])], new))
+    assert isinstance(made, Reply)
+    steps: Steps = [(word, [child, parent])]
+    if is_interactive:
+        _, ask = begun(simulation, simulation.cluster.drivers()[old - 1])
+        answers = [ask(RUN, 1, steps), ask(COMMIT, 2, [])]
+    else:
+        answers = [told(simulation, simulation.submit(steps, old, timeout_ms=100))]
+    assert not [each for each in answers if isinstance(each, ConstraintViolation)]
+
+
+def test_a_deposed_leader_does_not_fail_a_schema_change_with_a_row_that_is_gone(simulation: Simulation) -> None:
+    id = on_shard(simulation, 1)
+    assert isinstance(told(simulation, simulation.submit([("stock", [id, -1])], 1)), Reply)
+    old, new = depose(simulation, "s1")
+    assert isinstance(told(simulation, simulation.submit([("remove", ["stock", id])], new)), Reply)
+    change: Steps = [("schema", ["ALTER TABLE stock ADD CHECK (kind >= 0)"])]
+    assert not isinstance(told(simulation, simulation.submit(change, old, timeout_ms=100)), ConstraintViolation)
+
+
+def staged(driver: Driver) -> list[str]:
+    engine: Any = driver.groups[ids.group_code("s0")].store
+    return [entry.name for entry in engine.tables() if entry.builder]
+
+
+def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulation) -> None:
+    driver = simulation.cluster.drivers()[0]
+    simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
+    until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.stepping) == 2)
+    driver.gateway._abandon(*driver.gateway.requests)
+    driver.wake()
+    simulation.cluster.run(SECOND)
+    minted = driver.gateway.attempts._counter
+    simulation.cluster.run(SECOND)
+    assert (staged(driver), driver.gateway.attempts._counter) == ([], minted)
+
+
+def test_filling_an_index_may_take_longer_than_history_is_kept(simulation: Simulation) -> None:
+    driver = simulation.cluster.drivers()[0]
+    with simulation.shop.small_pages():
+        asked = simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
+        until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.stepping) == 2)
+        simulation.cluster.pause(driver.node, 5 * BRIEF.history_kept_ms * MS)
+        assert isinstance(told(simulation, asked), Reply)
+
+
+@pytest.mark.parametrize("is_batch_waiting", [False, True])
+def test_a_transaction_gets_its_next_value_although_a_schema_change_waits_for_it(
+    simulation: Simulation, is_batch_waiting: bool
+) -> None:
+    """The sequence's own transaction must not wait behind the change, nor behind a younger request's values."""
+    driver = simulation.cluster.drivers()[0]
+    _, ask = begun(simulation, driver)
+    assert isinstance(ask(RUN, 1, [("ticket", [])]), list)
+    change = simulation.submit([("schema", ["TRUNCATE tickets RESTART IDENTITY"])], 2, timeout_ms=20_000)
+    simulation.cluster.run(200 * MS)
+    if is_batch_waiting:
+        simulation.submit([("ticket", [])], driver.node, timeout_ms=20_000)
+        simulation.cluster.run(200 * MS)
+    assert [result.rows for result in ask(RUN, 2, [("ticket", [])])] in ([[[3], [4]]], [[[5], [6]]])
+    assert isinstance(ask(COMMIT, 3, []), Reply)
+    assert isinstance(told(simulation, change), Reply)
+
+
+def test_a_request_does_not_wait_for_a_sequence_until_the_deadline_of_another(simulation: Simulation) -> None:
+    cluster = simulation.cluster
+    assert isinstance(told(simulation, simulation.submit([("ticket", [])], 2)), Reply)
+    codes = [ids.group_code(f"s{shard}") for shard in range(1, simulation.shards + 1)]
+    cluster.weather.cut_logs |= set(itertools.product(cluster.nodes, cluster.nodes, codes))
+    patient = simulation.submit([("ticket", [])], 2, timeout_ms=20_000)
+    simulation.cluster.run(200 * MS)
+    hasty = simulation.submit([("ticket", [])], 2, timeout_ms=300)
+    simulation.cluster.run(SECOND)
+    assert patient.told is None
+    assert isinstance(hasty.told, Unavailable)
+    assert "no value of tickets_id_seq" in str(hasty.told)
+
+
+def test_requests_that_share_a_transaction_of_a_sequence_get_different_values(simulation: Simulation) -> None:
+    told(simulation, simulation.submit([("ticket", [])], 1))
+    asked = [simulation.submit([("ticket", [])], 1) for _ in range(6)]
+    given = [id for each in asked for (id,) in told(simulation, each).results[0].rows]
+    assert sorted(given) == list(range(3, 15))
+
+
+def test_a_node_gives_out_the_values_that_it_has_cached(simulation: Simulation) -> None:
+    drawn = [told(simulation, simulation.submit([("draw", [2])], node)).results[0].rows for node in (1, 2, 1)]
+    assert drawn == [[[1], [2]], [[21], [22]], [[3], [4]]]

@@ -1,0 +1,231 @@
+"""Checks that schema changes leave indexes, constraints and sequences right, also when they meet or are abandoned."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import pytest
+
+from nodes.errors import StoreError
+from nodes.requests import Reply
+from nodes.wire.protocol import COMMIT, RUN
+from tests.sim.opened import begun
+from tests.sim.operations import Operation, Steps
+from tests.sim.simulation import Simulation
+from tests.sim.test_gathered_faults import staged, told, until
+from tests.sim.timeline import MS, SECOND
+
+TABLES = (
+    "CREATE TABLE p (id INT PRIMARY KEY)",
+    "CREATE TABLE t (id INT PRIMARY KEY, a INT, b INT)",
+)
+ROWS = ("INSERT INTO p VALUES (1), (2)", "INSERT INTO t SELECT n, n, -n FROM generate_series(1, 20) AS n")
+UNIQUE, FOREIGN_KEY, CHECK, REFUSED = "23505", "23503", "23514", "0A000"
+
+
+class Store:
+    """Runs statements in a calm simulation whose passes have small pages."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation, self.cluster = simulation, simulation.cluster
+
+    def begin(self, *sqls: str, node: int = 1, timeout_ms: int = 10_000, as_of: str = "") -> Callable[[], Any]:
+        """Submits a request. Returns a function that waits for its reply or its error."""
+        steps: Steps = [("schema", [sql]) for sql in sqls]
+        operation = Operation(len(self.simulation.operations), steps, node, False, False, timeout_ms, as_of=as_of)
+        return partial(told, self.simulation, self.simulation.send(operation))
+
+    def ask(self, *sqls: str, as_of: str = "") -> Any:
+        """Returns the rows of the last statement, or the sqlstate."""
+        answer = self.begin(*sqls, as_of=as_of)()
+        return answer.info.sqlstate if isinstance(answer, StoreError) else answer.results[-1].rows
+
+    def do(self, *sqls: str) -> None:
+        """Runs each statement in a request of its own."""
+        for sql in sqls:
+            assert isinstance(answer := self.begin(sql)(), Reply), f"{sql}: {answer!r}"
+
+    def staged(self) -> list[str]:
+        return staged(self.cluster.drivers()[-1])
+
+    def until_passing(self) -> None:
+        """Runs until a pass on n1 writes a page."""
+        attempts = self.cluster.drivers()[0].gateway.attempts
+        until(self.simulation, self.staged)
+        until(self.simulation, lambda: len(attempts.stepping) == 2)
+
+
+@pytest.fixture
+def store() -> Iterator[Store]:
+    simulation = Simulation(7, "calm")
+    with closing(simulation.cluster), simulation.shop.small_pages():
+        store = Store(simulation)
+        store.do(*TABLES, *ROWS)
+        yield store
+
+
+# -- what a change leaves
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE t ADD UNIQUE (a) DEFERRABLE",
+        "CREATE UNIQUE INDEX ON t ((a::char(5)))",
+        "ALTER TABLE t ALTER a TYPE JSONB USING to_jsonb(a), ADD UNIQUE (a)",
+    ],
+)
+def test_a_unique_index_that_the_engine_does_not_enforce_finds_duplicates_in_other_pages(
+    store: Store, change: str
+) -> None:
+    store.do("UPDATE t SET a = 1 WHERE id = 20")
+    assert store.ask(change) == UNIQUE
+    store.do("UPDATE t SET a = 20 WHERE id = 20", change)
+    assert store.ask("INSERT INTO t VALUES (21, '1')") == UNIQUE
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        ["ALTER TABLE c ADD PRIMARY KEY (id)"],
+        ["ALTER TABLE c DROP id", "TRUNCATE c", "INSERT INTO c VALUES (1, 2)"],
+        ["ALTER TABLE c DROP CONSTRAINT k", "ALTER TABLE p ADD UNIQUE (id)", "ALTER TABLE p DROP CONSTRAINT p_pkey",
+         "ALTER TABLE c ADD FOREIGN KEY (p) REFERENCES p (id) ON DELETE CASCADE", "ALTER TABLE p ADD PRIMARY KEY (id)"],
+    ],
+)  # fmt: skip
+def test_a_foreign_key_follows_its_columns_into_a_new_table(store: Store, changes: list[str]) -> None:
+    store.do("CREATE TABLE c (id INT DEFAULT 5, p INT CONSTRAINT k REFERENCES p ON DELETE CASCADE, x INT)")
+    store.do("INSERT INTO c VALUES (1, 1, 2)", *changes)
+    assert store.ask("INSERT INTO c (p, x) VALUES (99, 1)") == FOREIGN_KEY
+    assert store.ask("DELETE FROM p WHERE id = 1", "SELECT * FROM c") == []
+
+
+def test_an_index_or_a_foreign_key_over_a_new_column_with_the_old_name_is_new(store: Store) -> None:
+    store.do("CREATE TABLE c (id INT PRIMARY KEY, u INT UNIQUE, p INT REFERENCES p)", "INSERT INTO c VALUES (1, 1, 1)")
+    assert store.ask("ALTER TABLE c DROP p, ADD p INT DEFAULT 99 REFERENCES p") == FOREIGN_KEY
+    store.do("ALTER TABLE c DROP u, ADD u INT DEFAULT 7 UNIQUE")
+    assert store.ask("SELECT id FROM c WHERE u = 7") == [[1]]
+
+
+def test_an_index_that_becomes_deferrable_gets_new_entries(store: Store) -> None:
+    store.do("CREATE UNIQUE INDEX i ON t (a)", "ALTER TABLE t ADD UNIQUE USING INDEX i DEFERRABLE")
+    store.do("DELETE FROM t WHERE id = 1", "INSERT INTO t VALUES (21, 1)")
+
+
+def test_a_pass_checks_the_values_that_the_rows_will_have(store: Store) -> None:
+    add, drop = "ALTER TABLE t ADD c INT DEFAULT {} REFERENCES p".format, "ALTER TABLE t ALTER c DROP DEFAULT"
+    assert store.ask(add(99), drop) == FOREIGN_KEY
+    assert store.ask(add(1), drop, "ALTER TABLE t ADD s SERIAL") == REFUSED
+    assert store.ask(add("1 NOT NULL"), drop) == []
+    store.do("CREATE TABLE g (id INT, p INT GENERATED ALWAYS AS (id + 1) STORED UNIQUE REFERENCES p)")
+    store.do("INSERT INTO g VALUES (1)")
+    assert store.ask("ALTER TABLE g ALTER p SET EXPRESSION AS (id + 99)") == FOREIGN_KEY
+    store.do("CREATE TABLE h (g INT REFERENCES g (p))", "INSERT INTO h VALUES (2)")
+    assert store.ask("ALTER TABLE g ALTER p SET EXPRESSION AS (id)") == REFUSED
+
+
+def test_not_valid_does_not_postpone_a_check(store: Store) -> None:
+    store.do("UPDATE t SET b = NULL WHERE id = 9")
+    assert store.ask("ALTER TABLE t ADD CHECK (a < 20) NOT VALID") == CHECK
+    assert store.ask("ALTER TABLE t ADD NOT NULL b NOT VALID") == "23502"
+    store.do("ALTER TABLE t ADD CHECK (a <= 20) NOT VALID")
+
+
+def test_a_pass_gives_out_no_value_that_a_sequence_gives_again(store: Store) -> None:
+    store.do("CREATE SEQUENCE s")
+    assert store.ask("ALTER TABLE t ADD n INT DEFAULT nextval('s')") == REFUSED
+    assert store.ask("ALTER TABLE t ALTER a TYPE BIGINT USING nextval('s')") == REFUSED
+    assert store.ask("ALTER TABLE t ADD n SERIAL", "ALTER TABLE p ADD n SERIAL") == []
+    assert store.ask("SELECT nextval('t_n_seq'), nextval('p_n_seq')") == [[21, 3]]
+
+
+@pytest.mark.parametrize("option", ["CACHE 9223372036854775807", "INCREMENT 4000000000000000000"])
+def test_a_sequence_whose_steps_would_overflow_is_refused(store: Store, option: str) -> None:
+    assert store.ask(f"CREATE SEQUENCE s {option}") == REFUSED
+
+
+def test_a_read_of_the_past_finds_a_dropped_table_whose_name_an_older_table_has_taken(store: Store) -> None:
+    before = str(store.begin("SELECT * FROM p")().ts)
+    assert store.ask("DROP TABLE p", "ALTER TABLE t RENAME TO p") == []
+    assert store.ask("SELECT count(*) FROM p", as_of=before) == [[2]]
+    assert store.ask("SELECT count(*) FROM p JOIN p AS q USING (id)", as_of=before) == [[2]]
+
+
+@pytest.mark.parametrize(
+    ("change", "query", "rows"),
+    [
+        ("ADD UNIQUE (a)", "SELECT count(*) FROM p LEFT JOIN t ON a = p.id", [[3]]),
+        ("ADD CHECK (id > 0)", "SELECT count(*) FROM t JOIN p ON a = p.id", [[3]]),
+        ("ALTER b SET NOT NULL", "SELECT t.id FROM t JOIN p ON a = p.id WHERE b IS NULL", [[0]]),
+        ("ALTER b SET NOT NULL", "SELECT t.id FROM t, p WHERE p.id = 1 ORDER BY b DESC LIMIT 1", [[0]]),
+    ],
+)
+def test_a_read_of_the_past_sees_rows_that_a_later_constraint_forbids(
+    store: Store, change: str, query: str, rows: list[Any]
+) -> None:
+    before = str(store.begin("INSERT INTO t VALUES (0, 1, NULL)")().commit_ts)
+    store.do("DELETE FROM t WHERE id = 0", f"ALTER TABLE t {change}")
+    assert store.ask(query, as_of=before) == rows
+
+
+def test_a_read_of_the_past_does_not_need_the_index_of_a_dropped_column(store: Store) -> None:
+    before = str(store.begin("CREATE INDEX ON t (b)")().commit_ts)
+    store.do("ALTER TABLE t DROP b", "DROP TABLE p")
+    assert store.ask("SELECT count(*) FROM t JOIN p USING (id)", as_of=before) == [[2]]
+
+
+def test_no_column_has_the_type_of_a_table_whose_columns_could_change(store: Store) -> None:
+    assert [store.ask(sql) for sql in ("CREATE TABLE c (v t[])", "CREATE TYPE c AS (v t)")] == [REFUSED, REFUSED]
+
+
+def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: Store) -> None:
+    store.do("CREATE TABLE c (p SERIAL REFERENCES t ON DELETE SET DEFAULT)", "INSERT INTO c VALUES (9)")
+    store.do("DELETE FROM t WHERE id = 9")
+    assert store.ask("SELECT p, nextval('c_p_seq') FROM c") == [[1, 2]]
+
+
+# -- changes that meet
+
+
+@pytest.mark.parametrize("delay_ms", [0, 60])
+@pytest.mark.parametrize("other", ["ALTER TABLE t ADD c INT", "ALTER TABLE t ALTER b TYPE TEXT"])
+def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
+    store: Store, other: str, delay_ms: int
+) -> None:
+    begun_at, first = store.cluster.timeline.now, store.begin("ALTER TABLE t ALTER a TYPE TEXT")
+    store.cluster.run(delay_ms * MS)
+    answers = [store.begin(other, node=2)(), first()]
+    assert store.cluster.timeline.now - begun_at < 5 * SECOND
+    assert any(isinstance(each, Reply) for each in answers)
+    assert all(isinstance(each, Reply) or each.info.retryable for each in answers)
+
+
+def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(store: Store) -> None:
+    """An older transaction holds back the change's last step on one shard, while another request takes the name."""
+    _, ask = begun(store.simulation, store.cluster.drivers()[1])
+    change = store.begin("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
+    store.until_passing()
+    assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 1"])]), list)
+    store.do("CREATE SEQUENCE i")
+    assert [type(each) for each in (ask(COMMIT, 2, []), change())] == [Reply, Reply]
+    assert store.ask("UPDATE t SET a = 1", "SELECT count(*) FROM t WHERE a = 1") == [[20]]
+    assert store.staged() == []
+
+
+def test_an_index_does_not_get_the_entries_of_another_one_whose_name_it_takes(store: Store) -> None:
+    change = store.begin("CREATE UNIQUE INDEX ON t ((a + 1))", "CREATE UNIQUE INDEX ON t ((b + 1))")
+    store.until_passing()
+    assert store.ask("CREATE INDEX t_expr_idx ON t USING brin (a)") == []
+    assert isinstance(change(), Reply)
+    store.do(*(f"INSERT INTO t VALUES ({20 + n}, {-n}, {n})" for n in range(1, 9)))
+
+
+def test_a_unique_index_whose_gateway_has_died_stops_refusing_rows(store: Store) -> None:
+    store.begin("CREATE UNIQUE INDEX ON t (a)", timeout_ms=1_000)
+    store.until_passing()
+    store.cluster.crash(1)
+    until(store.simulation, lambda: not store.staged())
+    assert isinstance(store.begin("UPDATE t SET a = 1", node=2)(), Reply)

@@ -1,0 +1,1 @@
+"""Compares the store with PostgreSQL on random schemas, queries and writes (`make sql-random`)."""

@@ -1,0 +1,273 @@
+"""Makes random queries. None of them fails, and each has only one right result, whichever plan answers it."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from tests.sql.fuzz.schemas import NAME, Column, Table
+from tests.sql.fuzz.values import ARRAY, COMPARABLE, INT, JSONB, NUMERIC, TEXT, Kind, literal
+
+JOINS = ("JOIN", "JOIN", "JOIN", "LEFT JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN")
+SIGNS = ("=", "=", "=", "<", "<=", ">", ">=", "<>")
+WAYS = ("", "", "", " DESC", " DESC", " NULLS FIRST", " DESC NULLS LAST")
+SET_OPERATIONS = ("UNION", "UNION ALL", "UNION ALL", "INTERSECT", "INTERSECT ALL", "EXCEPT", "EXCEPT ALL")
+
+
+class Item(NamedTuple):
+    sql: str
+    kind: Kind
+
+
+class Source(NamedTuple):
+    """`items` repeats the columns that have an index. `hints` are conditions that a key or an index can serve."""
+
+    sql: str
+    items: list[Item]
+    hints: Sequence[str] = ()
+
+
+class Query(NamedTuple):
+    sql: str
+    kinds: list[Kind]
+    is_ordered: bool = False
+
+
+class Queries:
+    """Makes one statement. If it `has_parameters`, `finish` turns some of its values into parameters."""
+
+    def __init__(self, rng: random.Random, tables: dict[str, Table], has_parameters: bool) -> None:
+        self.rng, self.tables = rng, list(tables.values())
+        self._has_parameters = has_parameters
+        self._values: list[Any] = []
+        self._aliases = 0
+
+    def chance(self, share: float) -> bool:
+        return self.rng.random() < share
+
+    def finish(self, sql: str) -> tuple[str, list[Any]]:
+        numbers: dict[str, int] = {}
+        sql = re.sub(r"@(\d+)", lambda found: f"${numbers.setdefault(found[1], len(numbers) + 1)}", sql)
+        return sql, [self._values[int(at)] for at in numbers]
+
+    # -- expressions
+
+    def given(self, value: Any) -> str:
+        if not self._has_parameters or self.chance(0.3):
+            return literal(value)
+        self._values.append(value)
+        return f"@{len(self._values) - 1}"
+
+    def value(self, kind: Kind) -> str:
+        return self.given(None if self.chance(0.03) else self.rng.choice(kind.values))
+
+    def constant(self, kind: Kind) -> Item:
+        return Item(f"{self.value(kind)}::{kind.types[0]}", kind)
+
+    def like(self, items: list[Item], kind: Kind, mixes: bool = False) -> Item:
+        """Returns a column of this kind, or else a constant. If it `mixes`, a comparable kind may serve too."""
+        kinds = next((group for group in COMPARABLE if kind in group and mixes and self.chance(0.3)), (kind,))
+        return self.rng.choice([each for each in items if each.kind in kinds] or [self.constant(kind)])
+
+    def expression(self, items: list[Item], item: Item | None = None) -> Item:
+        item = item or self.rng.choice(items)
+        if self.chance(0.8):
+            return item
+        forms = [*item.kind.forms, "coalesce({0}, {1})", "nullif({0}, {1})", "CASE WHEN {2} THEN {0} ELSE {1} END"]
+        other = self.constant(item.kind) if self.chance(0.5) else self.like(items, item.kind)
+        sql = self.rng.choice(forms + ["{0} + {1}"] * (item.kind == INT))
+        return Item(f"({sql.format(item.sql, other.sql, self._test(self.rng.choice(items)))})", item.kind)
+
+    def _test(self, item: Item) -> str:
+        sql, kind, no = item.sql, item.kind, "NOT " * self.chance(0.2)
+        tests = [
+            *[lambda: f"{sql} {self.rng.choice(SIGNS)} {self.value(kind)}"] * 5,
+            lambda: f"{self.value(kind)} {self.rng.choice(SIGNS)} {sql}",
+            lambda: f"{sql} {no}IN ({', '.join(self.value(kind) for _ in range(self.rng.choice((1, 2, 3, 5, 14))))})",
+            lambda: f"{sql} {no}BETWEEN {self.value(kind)} AND {self.value(kind)}",
+            lambda: f"{sql} IS {self.rng.choice(('', 'NOT '))}NULL",
+            lambda: f"{sql} IS {no}DISTINCT FROM {self.value(kind)}",
+            lambda: f"{sql} {self.rng.choice(SIGNS)} {self.like([], kind).sql}",
+        ]
+        if kind not in (ARRAY, JSONB):
+            values = self.rng.choices([*kind.values, None], k=self.rng.randrange(6))
+            tests += [lambda: f"{sql} {self.rng.choice(('= ANY', '= ANY', '<> ALL', '< ANY'))} ({self.given(values)})"]
+        if kind == TEXT:
+            tests += [lambda: f"{sql} {no}LIKE {self.given(self.rng.choice(('a%', '%b', '_', 'A_')))}"]
+        return self.rng.choice(tests)()
+
+    def link(self, one: list[Item], other: list[Item], sign: str = "=") -> str:
+        kinds = {each.kind for each in other}
+        left = self.rng.choice([each for each in one if each.kind in kinds or self.chance(0.1)] or one)
+        sides = [self.expression(one, left).sql, self.expression(other, self.like(other, left.kind, mixes=True)).sql]
+        return f" {sign} ".join(self.rng.sample(sides, 2))
+
+    def condition(self, source: Source, depth: int) -> str:
+        items, roll = source.items, self.rng.random()
+        if roll < 0.25 and source.hints:
+            return self.rng.choice(source.hints)
+        if roll < 0.6:
+            return self._test(self.expression(items))
+        if roll < 0.66:
+            return self.link(items, items, self.rng.choice((*SIGNS, "IS NOT DISTINCT FROM")))
+        if roll < 0.76 or depth <= 0:
+            return (
+                f"{'NOT ' * self.chance(0.2)}({self.condition(source, depth)} OR {self._test(self.expression(items))})"
+            )
+        return self._sublink(items, depth - 1)
+
+    def _sublink(self, items: list[Item], depth: int) -> str:
+        no, left = "NOT " * self.chance(0.35), [self.expression(items) for _ in range(self.rng.choice((1, 1, 1, 2)))]
+        outer, roll = items if self.chance(0.4) else [], self.rng.random()
+        if roll < 0.35:
+            return f"{no}EXISTS ({self.query(depth, items).sql})"
+        if roll < 0.8:
+            word = f"{no}IN" if len(left) > 1 or self.chance(0.7) else self.rng.choice(("< ANY", "= ALL", ">= ALL"))
+            inner = self.query(depth, outer, [each.kind for each in left])
+            return f"({', '.join(each.sql for each in left)}) {word} ({inner.sql})"
+        return f"{left[0].sql} {self.rng.choice(SIGNS)} {self.scalar(depth, outer, left[0].kind).sql}"
+
+    def scalar(self, depth: int, outer: list[Item], kind: Kind) -> Item:
+        source = self.joined(depth, self.rng.choice((1, 1, 1, 2)))
+        item, rest = self.like(source.items, kind), f"FROM {source.sql}{self.where(source, depth, outer)}"
+        if kind.has_min and self.chance(0.5):
+            call = self.rng.choice(("min", "max", "count") if kind == INT else ("min", "max"))
+            return Item(f"(SELECT {call}({item.sql}) {rest})", kind)
+        return Item(f"(SELECT {item.sql} {rest} ORDER BY 1{self.rng.choice(WAYS)} LIMIT 1)", kind)
+
+    def where(self, source: Source, depth: int, outer: Sequence[Item] = ()) -> str:
+        parts = [self.condition(source, depth) for _ in range(self.rng.choice((0, 0, 1, 1, 1, 2)))]
+        parts += [self.link(source.items, list(outer), "=" if self.chance(0.85) else "<")] if outer else []
+        return f" WHERE {' AND '.join(parts)}" if parts else ""
+
+    # -- sources
+
+    def alias(self) -> str:
+        self._aliases += 1
+        return f"a{self._aliases}"
+
+    def table(self, table: Table) -> Source:
+        alias, hints = self.alias(), []
+        items = [Item(f"{alias}.{each.name}", each.kind) for each in (*table.columns, *table.indexed())]
+        for index in table.indexes:
+            keys = [
+                Item(NAME.sub(rf"{alias}.\g<0>", f"({key})"), table.column(NAME.findall(key)[0]).kind)
+                for key in index.keys[: self.rng.randint(1, len(index.keys))]
+            ]
+            parts = [*(f"{key.sql} = {self.value(key.kind)}" for key in keys[:-1]), self._test(keys[-1])]
+            parts += [NAME.sub(rf"{alias}.\g<0>", index.condition)] if index.condition and self.chance(0.8) else []
+            hints.append(" AND ".join(parts))
+        return Source(f"{table.name} AS {alias}", items, hints)
+
+    def derived(self, query: Query, lateral: str = "") -> Source:
+        alias, names = self.alias(), [f"c{at}" for at in range(len(query.kinds))]
+        items = [Item(f"{alias}.{name}", kind) for name, kind in zip(names, query.kinds, strict=True)]
+        return Source(f"{lateral}({query.sql}) AS {alias} ({', '.join(names)})", items)
+
+    def source(self, depth: int, outer: Sequence[Item] = ()) -> Source:
+        if self.chance(0.04):
+            kind = self.rng.choice(self.rng.choice(self.tables).columns).kind
+            return self.derived(Query(f"VALUES {', '.join(f'({self.constant(kind).sql})' for _ in range(3))}", [kind]))
+        if depth > 0 and self.chance(0.3):
+            return self.derived(self.query(depth - 1, outer), "LATERAL " * bool(outer))
+        return self.table(self.rng.choice(self.tables))
+
+    def joined(self, depth: int, count: int) -> Source:
+        if count == 1:
+            return self.source(depth)
+        word, split = self.rng.choice(JOINS), self.rng.randint(1, count - 1)
+        left = self.joined(depth, split)
+        is_lateral = word in ("JOIN", "LEFT JOIN") and self.chance(0.3)
+        right = self.source(depth, left.items * is_lateral) if split == count - 1 else self.joined(depth, count - split)
+        both = Source("", left.items + right.items, [*left.hints, *right.hints])
+        parts = [self.link(left.items, right.items, "=" if word == "FULL JOIN" or self.chance(0.93) else "<")]
+        parts += [self.link(left.items, right.items)] if self.chance(0.15) else []
+        parts += [self.condition(both, 0)] if self.chance(0.25) else []
+        condition = "true" if right.sql.startswith("LATERAL") and self.chance(0.7) else " AND ".join(parts)
+        return both._replace(sql=f"({left.sql} {word} {right.sql} ON {condition})")
+
+    # -- queries
+
+    def statement(self) -> Query:
+        """The queries of WITH count as tables afterwards."""
+        named = []
+        for _ in range(self.rng.choice((0, 0, 0, 0, 0, 0, 1, 2))):
+            query, name = self.query(1), self.alias()
+            columns = [Column(f"c{at}", kind.types[0]) for at, kind in enumerate(query.kinds)]
+            hint = self.rng.choice(("", "MATERIALIZED ", "NOT MATERIALIZED "))
+            named.append(f"{name} ({', '.join(each.name for each in columns)}) AS {hint}({query.sql})")
+            self.tables += [Table(name, columns=columns)] * 3
+        query = self.query(self.rng.choice((0, 1, 1, 1, 2)), is_top=True)
+        return query._replace(sql=f"WITH {', '.join(named)} {query.sql}") if named else query
+
+    def query(self, depth: int, outer: Sequence[Item] = (), kinds: Sequence[Kind] = (), is_top: bool = False) -> Query:
+        """Returns a query whose columns have these `kinds`, if there are any. It may refer to the `outer` columns."""
+        if self.chance(0.08):
+            left = self.query(depth - 1, outer, kinds)
+            right = self.query(depth - 1, outer, left.kinds)
+            query = Query(f"({left.sql}) {self.rng.choice(SET_OPERATIONS)} ({right.sql})", left.kinds)
+            return self._ordered(query) if self.chance(0.3) else query
+        source = self.joined(depth, self.rng.choice((1, 1, 2, 2, 2, 3) if is_top else (1, 1, 1, 2)))
+        listed, rest = self._listed(source, depth, kinds), f"FROM {source.sql}{self.where(source, depth, outer)}"
+        shape = self.rng.choice([self._plain] * 7 + [self._grouped] * 2 + [self._windowed, self._distinct])
+        query = shape(source, listed, rest, not kinds)
+        is_open = not query.is_ordered and self.chance(0.55 if is_top else 0.2)
+        return self._ordered(query) if is_open else query
+
+    def _listed(self, source: Source, depth: int, kinds: Sequence[Kind]) -> list[Item]:
+        """Often takes all columns from one table, so that its first rows can answer ORDER BY … LIMIT."""
+        if kinds:
+            return [self.expression(source.items, self.like(source.items, kind)) for kind in kinds]
+        alias = self.rng.choice(source.items).sql.partition(".")[0] + "." if self.chance(0.4) else ""
+        items = [each for each in source.items if each.sql.startswith(alias)]
+        listed = [self.expression(items) for _ in range(self.rng.randint(1, 4))]
+        return listed + ([self.scalar(depth - 1, source.items, INT)] if depth > 0 and self.chance(0.15) else [])
+
+    def _plain(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
+        if may_add and self.chance(0.04):  # any rows will do, so only their number is certain
+            return Query(f"SELECT 1 {rest}{self._limit()}", [INT], is_ordered=True)
+        if may_add and self.chance(0.04):
+            listed = [*listed, Item(f"generate_series(1, ({self.like(source.items, INT).sql} % 3)::int)", INT)]
+        return _select("", listed, rest)
+
+    def _distinct(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
+        if self.chance(0.5):
+            return _select("DISTINCT ", listed, rest)
+        return self._ordered(_select("DISTINCT ON (1) ", listed, rest))
+
+    def _aggregate(self, source: Source) -> Item:
+        item, number = self.expression(source.items), self.like(source.items, self.rng.choice((INT, INT, NUMERIC)))
+        calls = [Item("count(*)", INT), Item(f"count({'DISTINCT ' * self.chance(0.4)}{item.sql})", INT)]
+        calls += [Item(f"{self.rng.choice(('min', 'max'))}({item.sql})", item.kind)] * item.kind.has_min
+        call = self.rng.choice([*calls, Item(f"sum({number.sql})", NUMERIC)])
+        is_filtered = self.chance(0.1)
+        return call._replace(sql=f"{call.sql} FILTER (WHERE {self.condition(source, 0)})") if is_filtered else call
+
+    def _grouped(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
+        keys = [] if may_add and self.chance(0.25) else listed[:2] if may_add else listed
+        places = ", ".join(str(at + 1) for at in range(len(keys)))
+        form = self.rng.choice(["{}"] * 6 + ["ROLLUP ({})", "CUBE ({})", "GROUPING SETS (({}), (1))"])
+        rest += f" GROUP BY {form.format(places)}" if keys else ""
+        rest += f" HAVING {self._test(self._aggregate(source))}" if self.chance(0.25) else ""
+        return _select("", keys + [self._aggregate(source) for _ in range(self.rng.randint(1, 2) * may_add)], rest)
+
+    def _windowed(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
+        partition = f"PARTITION BY {self.rng.choice(listed).sql} " * self.chance(0.6)
+        window = f"{partition}ORDER BY {self.rng.choice(source.items).sql}{self.rng.choice(WAYS)}"
+        call = self.rng.choice(("rank()", "dense_rank()", "count(*)", f"max({self.like(source.items, INT).sql})"))
+        return _select("", listed + [Item(f"{call} OVER ({window})", INT)] * may_add, rest)
+
+    def _ordered(self, query: Query) -> Query:
+        """Sorts by all columns, so that rows which tie are equal."""
+        order = ", ".join(f"{at + 1}{self.rng.choice(WAYS)}" for at in range(len(query.kinds)))
+        return Query(f"{query.sql} ORDER BY {order}{self._limit() if self.chance(0.85) else ''}", query.kinds, True)
+
+    def _limit(self) -> str:
+        limit = self.given(self.rng.choice((1, 1, 1, 2, 2, 2, 3, 3, 5, 8, 0, None)))
+        return f" LIMIT {limit}" + (f" OFFSET {self.given(self.rng.randrange(4))}" if self.chance(0.25) else "")
+
+
+def _select(word: str, listed: list[Item], rest: str) -> Query:
+    return Query(f"SELECT {word}{', '.join(each.sql for each in listed)} {rest}", [each.kind for each in listed])

@@ -1,0 +1,201 @@
+"""Runs one round: a random schema with rows, and then random statements on PostgreSQL and on the store.
+
+The node has tiny limits, so that a few dozen rows are enough to cut results, to need several pages and fragments, and
+to make an index useless. After each write, the round compares the tables and searches their indexes.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from tests.sql.both import REFUSED, Answer, Both, difference
+from tests.sql.fuzz.queries import Queries
+from tests.sql.fuzz.schemas import Schemas, Table, read_tables
+from tests.sql.fuzz.values import TYPES
+from tests.sql.fuzz.writes import Contents, Writes
+
+STATEMENTS = 150  # in each round, without those that set it up or check it
+MOST_ROWS = 3_000  # a larger result is not compared
+TINY_LIMITS = (
+    "nodes.gateway.gathering:PAGE_ROWS=2",
+    "nodes.gateway.gathering:GROWTH=3",
+    "nodes.gateway.schema_changes:PAGE_ROWS=6",
+    "nodes.gateway.statements:MOST_COMPUTED=1000",
+    "nodes.sql.gather.reads:MOST_ENTRIES=8",
+    "nodes.sql.gather.reads:MOST_KEYS=20",
+    "nodes.sql.gather.reads:MOST_VALUES=8",
+    "nodes.sql.gather.constraints:KEYS_AT_ONCE=5",
+    "nodes.sql.gather.changes:FRAGMENT_ROWS=3",
+    "nodes.sql.gather.changes:STEP_ROWS=12",
+)
+DOCUMENTED = re.compile("converting a column that the foreign key|a deferrable constraint over")
+
+_DECIMAL = re.compile(r"-?\d+\.\d+")
+
+
+class Differs(AssertionError):
+    """The store's answer is not PostgreSQL's."""
+
+
+class Round:
+    """`counts` tallies the random statements by kind and outcome. `script` lists all that may have changed anything."""
+
+    def __init__(self, sides: Both, seed: int) -> None:
+        self.counts = Counter[str]()
+        self.script: list[str] = []
+        self._sides, self._seed, self._rng = sides, seed, random.Random(seed)
+        self._schemas = Schemas(self._rng)
+        self._tables: dict[str, Table] = {}
+        self._contents: Contents = {}
+
+    def run(self) -> None:
+        """Raises Differs."""
+        self._sides.clear()
+        self._set_up()
+        while self.counts.total() < STATEMENTS:
+            self._rng.choices((self._query, self._write, self._transaction, self._change), (76, 19, 3, 2))[0]()
+        for table in self._stored():
+            self._search_indexes(table, 6)
+
+    def _stored(self) -> list[Table]:
+        return [each for each in self._tables.values() if not each.is_view]
+
+    def _make(self) -> Queries:
+        return Queries(self._rng, self._tables, has_parameters=self._rng.random() < 0.4)
+
+    def _set_up(self) -> None:
+        rng, schemas = self._rng, self._schemas
+        for sql in TYPES:
+            self._define(sql)
+        for _ in range(rng.randint(2, 4)):
+            self._define(*schemas.table())
+        for _ in range(rng.randint(1, 7)):
+            self._define(schemas.index(rng.choice(self._stored())))
+        for _ in range(rng.randrange(5)):
+            self._define(schemas.foreign_key(*sorted(rng.choices(self._stored(), k=2), key=self._stored().index)[::-1]))
+        for table in self._stored() * 2:
+            self._fill(table)
+        if rng.random() < 0.3:
+            query = Queries(rng, self._tables, has_parameters=False).query(1)
+            self._define(schemas.view(query.sql, len(query.kinds)))
+
+    def _fill(self, table: Table) -> None:
+        make = Queries(self._rng, self._tables, has_parameters=False)
+        sql = Writes(make, table, self._contents).fill(self._rng.choice((4, 15, 25)))
+        if not all(index.is_immediate for index in table.indexes):  # ON CONFLICT refuses such an index
+            sql = Writes(make, table, self._contents).fill(3).removesuffix(" ON CONFLICT DO NOTHING")
+        self._apply(sql)
+        self._compare_contents([table])
+
+    # -- random statements
+
+    def _query(self) -> bool:
+        make = self._make()
+        query = make.statement()
+        sql, params = make.finish(query.sql)
+        theirs = self._sides.theirs.ask(sql, params)
+        is_dull = not theirs.error and not theirs.rows and self._rng.random() < 0.75  # an empty result shows little
+        if is_dull or theirs.row_count > MOST_ROWS:
+            return True
+        self._judge(sql, params, theirs, self._sides.ours.ask(sql, params), query.is_ordered)
+        return self._count("query", theirs)
+
+    def _write(self) -> bool:
+        make, table = self._make(), self._rng.choice(self._stored())
+        if len(self._contents[table.name]) < 4 and self._sides.ours.transaction is None:
+            self._fill(table)
+        elif len(self._contents[table.name]) > 80:
+            self._apply(f"DELETE FROM {table.name} WHERE {table.columns[0].name} % 7 IS DISTINCT FROM 0")
+        answer = self._apply(*make.finish(Writes(make, table, self._contents).statement()))
+        if not answer.error or self._sides.ours.transaction is None:
+            is_parent = any(key.parent == table.name for each in self._stored() for key in each.references)
+            self._compare_contents(self._stored() if is_parent else [table])
+            self._search_indexes(table, int(answer.row_count > 0))
+        return self._count("write", answer)
+
+    def _change(self) -> None:
+        self._count("change", self._define(self._schemas.change(*self._rng.choices(self._stored(), k=2))))
+        self._compare_contents(self._stored())
+
+    def _transaction(self) -> None:
+        rng, names = self._rng, ["s0"]
+        self._apply("BEGIN")
+        self._apply("SAVEPOINT s0")
+        for step in range(1, rng.randint(3, 9)):
+            if rng.random() < 0.3:
+                names.append(f"s{step}")
+                self._apply(f"SAVEPOINT s{step}")
+            is_fine = rng.choices((self._query, self._write, self._set_constraints), (3, 6, 1))[0]()
+            if not is_fine or rng.random() < 0.15:
+                del names[rng.randint(1, len(names)) :]
+                self._apply(f"ROLLBACK TO {names[-1]}")
+                self._compare_contents(self._stored())
+        self._apply(rng.choice(("COMMIT", "COMMIT", "COMMIT", "ROLLBACK")))
+        self._compare_contents(self._stored())
+
+    def _set_constraints(self) -> bool:
+        return not self._apply(f"SET CONSTRAINTS ALL {self._rng.choice(('DEFERRED', 'IMMEDIATE'))}").error
+
+    def _count(self, kind: str, answer: Answer) -> bool:
+        self.counts[f"{kind} {'failing' if answer.error else 'with rows' if answer.row_count else 'without rows'}"] += 1
+        return not answer.error
+
+    # -- comparisons
+
+    def _define(self, sql: str, shard_by: str = "") -> Answer:
+        ours = self._sides.ours.ask(sql + shard_by)
+        if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
+            self.script.append(sql + shard_by)
+            self._judge(sql, (), self._sides.theirs.ask(sql)._replace(row_count=0), ours, is_ordered=False)
+            self._tables = read_tables(self._sides.theirs)
+        return ours
+
+    def _apply(self, sql: str, params: Sequence[Any] = ()) -> Answer:
+        self.script.append(f"{sql} -- {params}" if params else sql)
+        theirs, ours = self._sides.ask(sql, params)
+        self._judge(sql, params, theirs, ours, is_ordered=False)
+        return theirs
+
+    def _check(self, sql: str, params: Sequence[Any] = ()) -> Answer:
+        theirs, ours = self._sides.ask(sql, params)
+        assert not theirs.error, f"{sql}: {theirs}"
+        self._judge(sql, params, theirs, ours, is_ordered=False)
+        return theirs
+
+    def _compare_contents(self, tables: list[Table]) -> None:
+        for table in tables:
+            self._contents[table.name] = sorted(self._check(f"SELECT * FROM {table.name}").rows, key=repr)
+
+    def _search_indexes(self, table: Table, count: int) -> None:
+        """Looks up `count` values that the first key of each index has."""
+        for index in table.indexes if count else ():
+            rest = f"FROM {table.name} WHERE {index.condition or 'true'}"
+            values = self._sides.theirs.ask(f"SELECT DISTINCT {index.keys[0]} {rest} ORDER BY 1").rows
+            for value in self._rng.sample(values, min(count, len(values))):
+                self._check(f"SELECT * {rest} AND ({index.keys[0]}) = $1", value)
+
+    def _judge(self, sql: str, params: Sequence[Any], theirs: Answer, ours: Answer, is_ordered: bool) -> None:
+        """A statement that breaks several rules may report any of them."""
+        if {theirs.error[:2], ours.error[:2]} <= {"21", "22", "23"}:
+            return
+        one, other = (each._replace(rows=_by_value(list(each.rows))) for each in (theirs, ours))
+        if told := difference(one, other, is_ordered):
+            replay = f"make sql-random SEED={self._seed} COUNT=1 ARGS=--trace"
+            raise Differs(f"{sql} -- {params}{told}\n  replay: {replay}")
+
+
+def _by_value(value: Any) -> Any:
+    """Gives equal values the same form, because a group or a tie may show any of them."""
+    if isinstance(value, list):
+        return list(map(_by_value, value))
+    if isinstance(value, dict):
+        return {name: _by_value(each) for name, each in value.items()}
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    if isinstance(value, str) and _DECIMAL.fullmatch(value):
+        return value.rstrip("0").rstrip(".")
+    return "1 day" if value == "24:00:00" else value

@@ -1,0 +1,86 @@
+"""Tests the runners of `make sql-logic` and `make sql-django` on short inputs, including that they notice faults."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sql import django_replay, logic
+from tests.sql.both import Answer
+
+LOGIC = """statement ok
+CREATE TABLE t (a INT, b TEXT)
+
+statement ok
+INSERT INTO t VALUES (2, ''), (1, NULL)
+
+# a comment
+query IT rowsort
+SELECT * FROM t
+----
+1
+NULL
+2
+(empty)
+
+skipif postgresql
+statement ok
+PRAGMA nothing
+
+query I nosort label-1
+SELECT a FROM t ORDER BY a
+----
+2 values hashing to 6ddb4095eb719e2a9f0a3f95677d24e0
+
+query I nosort
+SELECT total(a) FROM t
+----
+3
+"""
+DJANGO = [
+    ("setup", "CREATE TABLE t (id INT PRIMARY KEY, a INT)"),
+    ("C:Class", "INSERT INTO t SELECT id, id / 10 FROM generate_series(19, 0, -1) AS id"),
+    ("T:Class.first", "DELETE FROM t WHERE id > 2"),
+    ("T:Class.first", "INSERT INTO t VALUES (1)"),
+    ("END", ""),
+    ("T:Class.second", "SELECT id FROM t ORDER BY a LIMIT 11"),
+    ("T:Class.second", "SELECT random()"),
+    ("T:Class.second", "CREATE INDEX ON t (a)"),
+    ("END", ""),
+]
+
+
+def spoil(monkeypatch, store, change):
+    """Makes the store's answers to SELECTs wrong."""
+    ask = store.ask
+    monkeypatch.setattr(
+        store, "ask", lambda sql, *rest: (change if "SELECT " in sql[:7] else Answer._make)(ask(sql, *rest))
+    )
+
+
+def reversed_rows(answer):
+    return answer._replace(rows=answer.rows[::-1])
+
+
+@pytest.mark.parametrize(
+    ("change", "counts"),
+    [
+        (Answer._make, {logic.RIGHT: 4, logic.AS_POSTGRES: 1}),
+        (reversed_rows, {logic.RIGHT: 3, logic.AS_POSTGRES: 1, logic.WRONG: 1}),
+        (lambda _: Answer("0A000"), {logic.RIGHT: 2, logic.UNANSWERED: 3}),
+    ],
+    ids=["right", "in the wrong order", "refused"],
+)
+def test_each_record_of_a_logic_test_gets_its_verdict(sides, tmp_path, monkeypatch, change, counts):
+    (tmp_path / "short.test").write_text(LOGIC)
+    spoil(monkeypatch, sides.ours, change)
+    assert logic.run(sides, tmp_path / "short.test") == counts
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"), [(Answer._make, django_replay.TIES), (reversed_rows, django_replay.UNEXPLAINED)]
+)
+def test_a_different_order_is_excused_only_among_ties(sides, monkeypatch, change, reason):
+    spoil(monkeypatch, sides.ours, change)
+    replay = django_replay.Replay(sides)
+    replay.run([context, "default", sql, False, sql, None] for context, sql in DJANGO)
+    assert replay.counts == {django_replay.EQUAL: 4, django_replay.CHANCE: 1, django_replay.DDL: 1, reason: 1}
