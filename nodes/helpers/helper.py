@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from nodes.core.work import Evaluate, ReadRows
 from nodes.errors import StoreError
 from nodes.helpers.backend import Backend
-from nodes.helpers.priority import Watched
-from nodes.helpers.tasks import Connected, Ready, Task, replies, task_frame
+from nodes.helpers.priority import ASLEEP, Watched
+from nodes.helpers.tasks import Connected, Ready, Task, Upkeep, replies, task_frame
 from nodes.wire.frames import MAX_NODE_BYTES, FrameError, Splitter
 
 if TYPE_CHECKING:
     from nodes.helpers.pool import Helpers
 
-COLD_S = 0.06  # the CPU time that a new connection to PostgreSQL costs, which is not charged
+# This much CPU time of a task is not charged to its user:
+COLD_S = 0.03  # on a new connection, for PostgreSQL's empty caches
+UPKEEP_S = 0.25  # at most, for the upkeep of the mirror
 
 log = logging.getLogger("txstore.node")
 
@@ -70,12 +72,13 @@ class Helper(asyncio.Protocol):
     def __init__(self, pool: Helpers, is_low: bool) -> None:
         self.asked: Asked | None = None
         self.is_low = is_low
-        self.is_starved = False  # it runs only when no other process wants the CPU
-        self.since = 0.0  # when it became idle or busy, or got a new connection
+        self.since = 0.0  # when it became idle or busy
+        self.slept_s = 0.0  # during the current task
         self.timer: asyncio.TimerHandle | None = None  # lowers it when it is busy, and dismisses it when it is idle
         self._pool = pool
         self._processes: list[Watched] = []  # its own, and its process in the private PostgreSQL
-        self._cpu_s = 0.0
+        self._cpu_s = self._upkeep_s = 0.0
+        self._is_in_upkeep = False
         self._is_stopped = False
         self._splitter = Splitter(MAX_NODE_BYTES)
         self._transport: asyncio.Transport | None = None
@@ -98,10 +101,13 @@ class Helper(asyncio.Protocol):
             elif isinstance(reply, Connected):
                 self._abandon_backend()
                 self._cpu_s -= COLD_S
-                self.since = asyncio.get_running_loop().time()
                 with suppress(ProcessLookupError):
                     self._processes.append(Backend(reply.pid))
                 self.keep_low()
+            elif isinstance(reply, Upkeep):
+                if not reply.begins:
+                    self.cpu_s()
+                self._is_in_upkeep = reply.begins
             elif not self._is_stopped:
                 self._pool.on_answer(self, reply)
 
@@ -114,21 +120,36 @@ class Helper(asyncio.Protocol):
         """Returns whether it has a process in the private PostgreSQL."""
         return len(self._processes) > 1
 
+    @property
+    def is_starved(self) -> bool:
+        return any(each.is_starved for each in self._processes)
+
+    def is_asleep(self) -> bool:
+        """Returns whether its statement sleeps in PostgreSQL."""
+        states = (each.state() for each in reversed(self._processes))
+        return self.is_connected and not self._is_in_upkeep and all(state == ASLEEP for state in states)
+
     def _abandon_backend(self) -> None:
         if self._processes and isinstance(backend := self._processes[-1], Backend):
             self._processes.pop()
             backend.abandon(asyncio.get_running_loop())
 
     def work(self, asked: Asked) -> None:
-        self.asked, asked.helper, self._cpu_s = asked, self, 0.0
+        self.cpu_s()  # PostgreSQL has cleaned up after the last task meanwhile
+        self.asked, asked.helper = asked, self
+        self.slept_s = self._cpu_s = self._upkeep_s = 0.0
         self.keep_low()
         assert self._transport is not None, "a helper must be connected before it gets a task"
         self._transport.write(task_frame(asked.task))
 
     def cpu_s(self) -> float:
-        """Returns the CPU seconds of the current task."""
-        self._cpu_s += sum([each.count_cpu_s() for each in self._processes])
-        return max(0.0, self._cpu_s)
+        """Returns the CPU seconds that the current task is charged."""
+        used = sum([each.count_cpu_s() for each in self._processes])
+        if self._is_in_upkeep:
+            self._upkeep_s += used
+        else:
+            self._cpu_s += used
+        return max(0.0, self._cpu_s + max(0.0, self._upkeep_s - UPKEEP_S))
 
     def keep_low(self) -> None:
         """Gives its processes the lowest priority, if it `is_low`."""
@@ -136,7 +157,6 @@ class Helper(asyncio.Protocol):
             each.lower()
 
     def starve(self) -> None:
-        self.is_starved = True
         for each in self._processes:
             each.starve()
 

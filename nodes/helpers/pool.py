@@ -8,6 +8,9 @@ A helper starts with almost the node's priority, so that short statements stay f
 lowered, which cannot be undone. If enough long tasks run already, it is stopped and waits for one of them to end. No
 task has any effect, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
 
+A new helper is slow until PostgreSQL has filled its caches, and a crowd uses up warm ones all the time. So one warm
+helper is *kept* for lanes that have been modest.
+
 *Invariants*: `then` is called exactly once, after `ask` has returned, unless the task is cancelled first. A lane has at
 most OF_ONE_LANE helpers. At most MOST_LONG long tasks run, so short ones never wait for their end. A task is started
 at most twice.
@@ -33,7 +36,8 @@ from nodes.helpers.tasks import Answer, Task
 MOST = 16  # helper processes per node; they share the CPU time that the node itself leaves
 MOST_LOW = 12  # no more low ones are started, so that light lanes find one
 MOST_LONG = 10
-MANY_LOW = 8  # this many busy ones would delay the node even at the lowest priority, so they are starved
+MANY_LOW = 5  # this many busy ones would delay the node even at the lowest priority, so they are starved
+CROWD = 4  # with fewer helpers, none is kept for modest lanes
 OF_ONE_LANE = 2
 MOST_WAITING = 64  # queued tasks per lane; user 0, a program with the cluster secret, has no limit
 AGAIN_S = 0.1  # the pause after a helper failed to start
@@ -41,7 +45,7 @@ IDLE_S = 30.0  # helpers that are idle for this long exit, except the last one t
 STARVED_IDLE_S = 0.5  # a starved helper exits sooner, because it would be needlessly slow after the rush
 LONG_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
 CROWDED_LONG_S = 0.1  # while a light lane has no helper, a task loses its priority after this much CPU time
-ASLEEP_S, AWAKE_SHARE = 6.0, 0.02  # a task is long too if it uses less than this share of a CPU for this long
+ASLEEP_S = 2.0  # a task is long too if it sleeps for this long
 WATCH_S = 0.05  # how often a busy helper's CPU time is read
 GRACE_S = 0.25  # the time that an abandoned task still gets, because a new helper costs more than most tasks
 
@@ -56,9 +60,9 @@ class Helpers:
         self._loop = loop
         self._helpers: set[Helper] = set()
         self._idle: list[Helper] = []
+        self._kept: Helper | None = None
         self._waiting: OrderedDict[Queue, deque[Asked]] = OrderedDict()  # longest wait first
         self._working: dict[Lane, int] = {}  # the numbers of busy helpers
-        self._long = 0  # the number of long tasks that run
         self._beginning = Counter[bool]()  # processes that are starting, by `is_low`
         self._debts = Debts(loop.time())
 
@@ -96,7 +100,6 @@ class Helpers:
             asked = self._waiting[queue].popleft()
             self._waiting.move_to_end(queue)
             self._working[queue.lane] = self._working.get(queue.lane, 0) + 1
-            self._long += asked.is_long
             self._idle.remove(helper)
             self._watch(helper, WATCH_S, self._look_at)
             helper.work(asked)
@@ -123,7 +126,13 @@ class Helpers:
     def _count_startable(self, queue: Queue) -> int:
         """Returns how many of the queue's tasks may start now, if there are helpers."""
         count = min(len(self._waiting[queue]), OF_ONE_LANE - self._working.get(queue.lane, 0))
-        return min(count, MOST_LONG - self._long) if queue.is_long else count
+        return min(count, MOST_LONG - self._count_long()) if queue.is_long else count
+
+    def _count_long(self) -> int:
+        return sum(each.asked is not None and each.asked.is_long for each in self._helpers)
+
+    def _count_low(self) -> int:
+        return sum(each.is_low for each in self._helpers)
 
     def _needs_low(self, queue: Queue) -> bool:
         return queue.is_long or self._debts.is_heavy(queue.lane)
@@ -131,18 +140,28 @@ class Helpers:
     def _idle_for(self, queue: Queue) -> Helper | None:
         """Returns an idle helper of the right priority. Scans leave the connected ones to other tasks."""
         is_low = self._needs_low(queue)
-        fitting = [each for each in reversed(self._idle) if each.is_low == is_low]
+        if self._kept in self._idle and self._may_use_kept(queue.lane) and not is_low:
+            return self._kept
+        fitting = [each for each in reversed(self._spare()) if each.is_low == is_low]
         return min(fitting, key=lambda each: each.is_connected == queue.lane.is_for_scans, default=None)
+
+    def _may_use_kept(self, lane: Lane) -> bool:
+        return not lane.is_for_scans and self._debts.is_modest(lane)
+
+    def _spare(self) -> list[Helper]:
+        """Returns the idle helpers that any lane may use."""
+        return [each for each in self._idle if each is not self._kept or len(self._helpers) < CROWD]
 
     def _start_helper(self, is_low: bool) -> None:
         """Starts one if there is room. An idle helper of the other priority makes room when it has exited."""
-        if is_low and sum(each.is_low for each in self._helpers) + self._beginning[True] >= MOST_LOW:
+        if is_low and self._count_low() + self._beginning[True] >= MOST_LOW:
             return
         if len(self._helpers) + self._beginning.total() < MOST:
             self._beginning[is_low] += 1
             self._loop.create_task(self._connect(is_low))
-        elif self._idle and self._idle[0].is_low != is_low:
-            self._idle.pop(0).stop()
+        elif (spare := self._spare()) and spare[0].is_low != is_low:
+            self._idle.remove(spare[0])
+            spare[0].stop()
 
     async def _connect(self, is_low: bool) -> None:
         try:
@@ -168,11 +187,13 @@ class Helpers:
         """Lowers a busy helper whose task has become long, or has that task wait."""
         if (asked := helper.asked) is None:
             return
+        if helper.is_asleep():
+            helper.slept_s += WATCH_S
         if not asked.is_long and self._is_long(helper):
             self._debts.charge(asked.lane, 2 * HEAVY_S, self._loop.time())
             asked.is_long = True
-            self._long += 1
-            if self._long > MOST_LONG:
+            self._release(helper)
+            if self._count_long() > MOST_LONG:
                 self._kill(helper, asked)
                 self._waiting.setdefault(Queue(asked.lane, True), deque()).append(asked)
                 return
@@ -183,8 +204,8 @@ class Helpers:
         helper.timer = self._loop.call_later(WATCH_S, self._look_at, helper)
 
     def _is_long(self, helper: Helper) -> bool:
-        cpu_s, stayed_s = helper.cpu_s(), self._loop.time() - helper.since
-        if cpu_s > LONG_S or (helper.is_connected and stayed_s > ASLEEP_S + cpu_s / AWAKE_SHARE):
+        cpu_s = helper.cpu_s()
+        if cpu_s > LONG_S or helper.slept_s > ASLEEP_S:
             return True
         left_out = (queue for queue in self._waiting if queue.lane not in self._working)
         return cpu_s > CROWDED_LONG_S and not helper.is_low and not all(map(self._needs_low, left_out))
@@ -200,7 +221,12 @@ class Helpers:
         asked = helper.asked
         assert asked is not None, "a helper answered without having a task"
         self._detach_task(helper)
-        self._make_idle(helper)
+        if helper.is_connected and not helper.is_low and self._kept is None and self._may_use_kept(asked.lane):
+            self._kept = helper
+        if helper.is_low and self._count_low() > MOST_LOW:
+            helper.stop()
+        else:
+            self._make_idle(helper)
         if answer.error is not None:
             asked.end(None, StoreError.of(answer.error))
         elif answer.damage:
@@ -216,6 +242,7 @@ class Helpers:
             self._on_failed_start(helper.is_low, "it ended before it was ready")
             return
         self._helpers.remove(helper)
+        self._release(helper)
         if helper in self._idle:
             self._idle.remove(helper)
         if (asked := helper.asked) is not None:
@@ -224,10 +251,14 @@ class Helpers:
             asked.end(None, Unavailable(words))
         self._hand_out()
 
+    def _release(self, helper: Helper) -> None:
+        """Stops keeping this helper for modest lanes."""
+        if helper is self._kept:
+            self._kept = None
+
     def _detach_task(self, helper: Helper, is_killed: bool = False) -> None:
         asked, helper.asked = helper.asked, None
         assert asked is not None, "the helper has no task"
-        self._long -= asked.is_long
         self._working[asked.lane] -= 1
         if not self._working[asked.lane]:
             del self._working[asked.lane]

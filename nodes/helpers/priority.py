@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 LOWEST = 19
+RUNNABLE, ASLEEP = "R", "S"
 
 
 class Watched:
@@ -17,7 +18,8 @@ class Watched:
         self.pid = pid
         self._has_own_session = has_own_session
         self._counted = 0.0
-        self._is_lowered = self._is_starved = False
+        self.is_starved = False  # it runs only when no other process wants the CPU
+        self._is_lowered = False
 
     def count_cpu_s(self) -> float:
         """Returns the CPU seconds since the last call."""
@@ -25,6 +27,12 @@ class Watched:
         with suppress(OSError):
             self._counted = time.clock_gettime((~self.pid << 3) | 2)  # the clock that clock_getcpuclockid returns
         return self._counted - before
+
+    def state(self) -> str:
+        """Returns RUNNABLE, ASLEEP or another letter of proc(5), or "" if it has ended."""
+        with suppress(OSError):
+            return Path(f"/proc/{self.pid}/stat").read_text().rpartition(") ")[2][:1]
+        return ""
 
     def lower(self) -> None:
         """Linux may schedule a session as a group, and allows only ten changes of groups a second. So this must be
@@ -39,7 +47,7 @@ class Watched:
 
     def starve(self) -> None:
         """Lets every other process preempt it at once. The lowest priority alone lets it finish its time slice."""
-        if not self._is_starved:
-            self._is_starved = True
+        if not self.is_starved:
+            self.is_starved = True
             with suppress(PermissionError, ProcessLookupError):
                 os.sched_setscheduler(self.pid, os.SCHED_IDLE, os.sched_param(0))

@@ -14,7 +14,7 @@ import apsw
 import msgspec
 
 from nodes.errors import ReplicaStopped, StoreDamaged, StoreError, Unavailable, fault
-from nodes.helpers.tasks import Answer, Connected, Ready, Task, replies, tasks
+from nodes.helpers.tasks import Answer, Connected, Ready, Task, Upkeep, replies, tasks
 from nodes.mirror.work import process
 from nodes.storage.sqlite_view import StoreView
 from nodes.wire.frames import encode_frame
@@ -33,10 +33,11 @@ def serve(channel: socket.socket) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (MOST_PROCESS_BYTES, MOST_PROCESS_BYTES))
     worker = Worker()
 
-    def send(reply: Ready | Connected | Answer) -> None:
+    def send(reply: Ready | Connected | Upkeep | Answer) -> None:
         channel.sendall(encode_frame(replies.encode(reply)))
 
     process.on_connected = lambda pid: send(Connected(pid))
+    process.on_upkeep = lambda begins: send(Upkeep(begins))
     send(Ready(os.getpid()))
     while (body := _read_frame(channel)) is not None:
         send(worker.answer(body))

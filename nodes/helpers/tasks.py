@@ -91,6 +91,12 @@ class Connected(msgspec.Struct, array_like=True, tag="connected"):
     pid: int
 
 
+class Upkeep(msgspec.Struct, array_like=True, tag="upkeep"):
+    """A helper begins or ends work on its mirror that any task could have met, and that later tasks profit from."""
+
+    begins: bool
+
+
 NOTHING = msgspec.Raw(msgspec.msgpack.encode(None))
 
 
@@ -103,7 +109,7 @@ class Answer(msgspec.Struct, array_like=True, tag="answer"):
 
 
 tasks: Codec[Any] = Codec(Task)
-replies: Codec[Any] = Codec(Ready | Connected | Answer)
+replies: Codec[Any] = Codec(Ready | Connected | Upkeep | Answer)
 
 
 def task_frame(task: Task) -> bytes:

@@ -11,7 +11,8 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 import xxhash
@@ -53,10 +54,15 @@ Objects = dict[str, Object]  # by PostgreSQL's id
 
 
 class Mirror:
-    """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree."""
+    """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree.
 
-    def __init__(self, connection: Connection) -> None:
+    `upkeep` encloses the work that serves all tasks.
+    """
+
+    def __init__(self, connection: Connection, upkeep: Callable[[], AbstractContextManager[None]]) -> None:
         self.connection = connection
+        self._upkeep = upkeep
+        self._is_cleaning = False
         self.entries = Entries()
         self._held = {name: Held(*json.loads(held)) for name, held in connection.rows("TABLE txstore_held")}
         self._objects: Objects | None = None
@@ -129,7 +135,8 @@ class Mirror:
             add(entry, ())
         listed = list(missing.values())
         for at in range(0, len(listed), LOADED_AT_ONCE):
-            self._create(listed[at : at + LOADED_AT_ONCE])
+            with self._upkeep():
+                self._create(listed[at : at + LOADED_AT_ONCE])
 
     def _create(self, entries: list[TableDef]) -> None:
         held = {each.name: Held(_digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
@@ -163,7 +170,15 @@ class Mirror:
             )
         if self._dead_entries > MOST_DEAD_ENTRIES:
             self._dead_entries = 0
+            self._is_cleaning = True
             self.connection.send(f"VACUUM {_CATALOGS}, txstore_held")
+
+    def finish_cleaning(self) -> None:
+        """Waits for the VACUUM that an earlier task has started."""
+        if self._is_cleaning:
+            self._is_cleaning = False
+            with self._upkeep():
+                self.connection.run("")
 
     # -- ids
 

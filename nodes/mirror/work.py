@@ -5,7 +5,8 @@ The other tasks that need the mirror are in evaluation.py, definitions.py and co
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -37,28 +38,41 @@ class _Process:
     def __init__(self) -> None:
         self.home = Path()  # of the server; it is set before the first task
         self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process
+        self.on_upkeep: Callable[[bool], None] = lambda begins: None
         self.mirror: Mirror | None = None
         self.entries = Entries()
         self.stored: dict[str, TableDef] = {}  # the entries as the store has them
         self.followed: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `past`
         self.plans = PlanCache()
 
+    @contextmanager
+    def upkeep(self) -> Iterator[None]:
+        """Marks work that is not the fault of the task's user."""
+        self.on_upkeep(True)
+        try:
+            yield
+        finally:
+            self.on_upkeep(False)
+
     def connected(self) -> Mirror:
         if self.mirror is None or not self.mirror.connection.is_open:
             self.disconnect()
-            connection = Connection(self.home)
-            self.on_connected(connection.pid)
-            self.mirror = Mirror(connection)
+            with self.upkeep():
+                connection = Connection(self.home)
+                self.on_connected(connection.pid)
+                self.mirror = Mirror(connection, self.upkeep)
         return self.mirror
 
     def mirror_for(self, evaluator: Evaluator, past: int) -> Mirror:
         mirror, version = self.connected(), evaluator.catalog_version
+        mirror.finish_cleaning()
         if self.followed != (evaluator, version, past):
             if self.followed is not None and (self.followed[0] is not evaluator or self.followed[2] != past):
                 self.plans = PlanCache()
             self.followed = None
-            self._read(version, _tables(evaluator, past))
-            mirror.follow(self.entries)
+            with self.upkeep():
+                self._read(version, _tables(evaluator, past))
+                mirror.follow(self.entries)
             self.followed = evaluator, version, past
         mirror.connection.trees.clear()
         return mirror

@@ -17,10 +17,11 @@ import pytest
 
 from nodes.core.work import ReadRows
 from nodes.errors import StoreError
-from nodes.helpers import debts, pool
+from nodes.helpers import backend, debts, pool
+from nodes.helpers import helper as helper_module
 from nodes.helpers.pool import Helpers
-from nodes.helpers.priority import LOWEST
-from nodes.helpers.tasks import Answer, MergeRows, Ready, Task, replies
+from nodes.helpers.priority import LOWEST, Watched
+from nodes.helpers.tasks import Answer, Connected, MergeRows, Ready, Task, Upkeep, replies
 from nodes.wire.frames import encode_frame
 
 TASK = Task("", MergeRows([], {}))
@@ -229,5 +230,87 @@ def test_a_users_scans_do_not_hold_up_that_users_other_tasks() -> None:
             say(helper, Answer())
             await until(lambda: scene.answered == [1])
             assert scene.helpers.count_waiting() == 5 - pool.OF_ONE_LANE
+
+    asyncio.run(play())
+
+
+def test_the_upkeep_of_the_mirror_does_not_make_a_task_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(helper_module, "UPKEEP_S", 30.0)
+
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            scene.ask(user=1)
+            await gets_task(helper := await scene.new_helper("sh", "-c", "kill -STOP $$; exec sha256sum /dev/zero"))
+            say(helper, Upkeep(begins=True))
+            os.waitpid(scene.processes[0].pid, os.WUNTRACED)
+            await asyncio.sleep(pool.WATCH_S)
+            scene.processes[0].send_signal(signal.SIGCONT)
+            await until(lambda: Watched(scene.processes[0].pid).count_cpu_s() > 2 * pool.LONG_S)
+            assert not scene.is_lowered(0)
+            say(helper, Upkeep(begins=False))
+            await until(lambda: scene.is_lowered(0))
+
+    asyncio.run(play())
+
+
+def test_a_statement_that_sleeps_is_long_and_one_that_cannot_run_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stopped process stands for one that waits for the CPU: it uses none, but it does not sleep."""
+    monkeypatch.setattr(pool, "ASLEEP_S", 0.2)
+
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            scene.ask(user=1)
+            await gets_task(helper := await scene.new_helper())
+            scene.processes.append(session := subprocess.Popen(["sleep", "60"]))
+            session.send_signal(signal.SIGSTOP)
+            os.waitpid(session.pid, os.WUNTRACED)
+            say(helper, Connected(session.pid))
+            await asyncio.sleep(3 * pool.ASLEEP_S)
+            assert not scene.is_lowered(0)
+            session.send_signal(signal.SIGCONT)
+            await until(lambda: scene.is_lowered(0))
+
+    asyncio.run(play())
+
+
+def test_in_a_crowd_a_warm_helper_is_kept_for_modest_users(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "CROWD", 1)
+
+    async def play() -> None:
+        with closing(Scene()) as scene, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as session:
+            scene.ask(user=1)
+            await gets_task(warm := await scene.new_helper())
+            say(warm, Connected(session.pid))
+            for count in range(1, debts.MODEST_TASKS + 1):
+                say(warm, Answer())
+                await until(lambda count=count: len(scene.answered) == count)
+                scene.ask(user=1)
+                await gets_task(warm)
+            say(warm, Answer())
+            await until(lambda: not scene.helpers.count_busy())
+
+            scene.ask(user=2)
+            await gets_task(await scene.new_helper())
+            scene.ask(user=1)
+            await gets_task(warm)
+
+    asyncio.run(play())
+
+
+def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Killing it makes PostgreSQL start again, which delays every user. A starved session would end by itself."""
+    monkeypatch.setattr(backend, "MOST_S", backend.LOOK_S)
+    monkeypatch.setattr(backend, "MOST_CPU_S", 60.0)
+
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            session = subprocess.Popen(["sh", "-c", "echo; while :; do :; done"], stdout=subprocess.PIPE)
+            scene.processes.append(session)
+            assert session.stdout.readline()
+            backend.Backend(session.pid).abandon(asyncio.get_running_loop())
+            await asyncio.sleep(4 * backend.LOOK_S)
+            assert session.poll() is None
+            session.send_signal(signal.SIGSTOP)
+            await until(lambda: session.poll() == -signal.SIGKILL)
 
     asyncio.run(play())

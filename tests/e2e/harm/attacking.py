@@ -75,7 +75,7 @@ def main() -> None:
     for lane in lanes:
         lane.start()
     for lane in lanes:
-        lane.join(max(0.0, orders.starts_at + orders.seconds - time.monotonic()))
+        lane.join()  # a lane ends in time, but on a busy machine it may not have reached its last attack yet
     print(json.dumps(tally(list(tried))), flush=True)
     os._exit(1 if broken.is_set() else 0)  # closes every connection that is still open
 
