@@ -6,10 +6,15 @@ MINUTES ?= 30
 ROUNDS ?= 50
 ARGS ?=
 
-# The tests start thousands of Python processes. With this variable, each would compile the sources again.
+# The tests start many Python processes. If this variable were set, each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# These tests do not depend on timing, so they run in parallel with the others, at low priority.
+# Most tests spend their time waiting for other processes, so several of them run at once.
+WORKERS ?= 3
+# These tests load the whole machine, or need it quiet, so they run one at a time afterwards.
+ALONE := $(addprefix tests/e2e/test_,$(addsuffix .py,atomic_kill benchmarks clocks crowded_web databases_kill decay demo \
+	failover harm helpers histories kill large leaders one_caller prometheus verdict))
+# These tests do not depend on timing, so they run beside those, at low priority.
 CORES := tests/contract tests/core tests/sim tests/sql tests/storage tests/wire
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
@@ -62,9 +67,10 @@ test: packages venv
 	@$(MAKE) --no-print-directory check
 ifeq ($(strip $(ARGS)),)
 	@$(MAKE) --no-print-directory compiled
-	@log=$$(mktemp); nice -n 10 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
-	$(PYTHON) -m pytest $(CORES:%=--ignore=%); others=$$?; \
-	echo "beside them, $(CORES):"; wait $$cores; cores=$$?; cat $$log; rm $$log; exit $$((others | cores))
+	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile $(addprefix --ignore=,$(ALONE) $(CORES)); most=$$?; \
+	log=$$(mktemp); nice -n 10 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
+	$(PYTHON) -m pytest $(ALONE); alone=$$?; \
+	echo "beside them, $(CORES):"; wait $$cores; cores=$$?; cat $$log; rm $$log; exit $$((most | alone | cores))
 else
 	$(PYTHON) -m pytest $(ARGS)
 endif

@@ -46,11 +46,16 @@ class NotReady(AssertionError):
 
 
 def free_ports(count: int) -> list[int]:
-    """Returns distinct ports that are free right now, below the range for outgoing connections."""
+    """Returns distinct ports that are free right now, below the range for outgoing connections.
+
+    Processes that run tests in parallel choose from different ports, because a port is free until its server starts.
+    """
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     first_outgoing = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     ports: list[int] = []
     while len(ports) < count:
-        port = secrets.choice(range(15_000, max(first_outgoing, 15_100)))
+        port = secrets.choice(range(15_000 + worker, max(first_outgoing, 15_100), workers))
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind((HOST, port))
             if port not in ports:
