@@ -56,6 +56,10 @@ class Statement(msgspec.Struct, array_like=True):
     With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `of_program` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
     repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
+
+    The last three fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
+    If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
+    system catalogs name every object with its schema.
     """
 
     sql: str
@@ -65,6 +69,9 @@ class Statement(msgspec.Struct, array_like=True):
     of_program: bool = False
     in_pages: bool = False
     page: Page | None = None
+    as_text: bool = False
+    is_described: bool = False
+    is_qualified: bool = False
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -94,6 +101,13 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
     type: str
 
 
+class Description(msgspec.Struct, array_like=True, frozen=True):
+    """Lists the types of a statement's `parameters`. If it `reads_catalogs`, it uses only PostgreSQL's own tables."""
+
+    parameters: list[str]
+    reads_catalogs: bool
+
+
 class Result(msgspec.Struct, array_like=True):
     """Holds one statement's result. `row_count` counts the rows that a SELECT returned or another statement changed.
     For a statement `from_json`, `json` may hold the whole result instead of the other fields (nodes/json_values.py).
@@ -104,6 +118,7 @@ class Result(msgspec.Struct, array_like=True):
     row_count: int = 0
     json: bytes = b""
     next: bytes = b""
+    description: Description | None = None
 
 
 Results = Any

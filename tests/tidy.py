@@ -21,6 +21,7 @@ FLOORS = {
     "nodes.version": 0,
     "nodes.errors": 0,
     "nodes.requests": 0,
+    "nodes.tokens": 0,
     "nodes.workload": 0,
     "nodes.json_values": 0,
     "nodes.metrics": 0,
@@ -66,12 +67,13 @@ RESERVED = [
             "nodes.metrics.endpoint",
             "nodes.client.aio",
             "txstore.web",
+            "txstore.pgwire",
             "tests",
             "benchmarks",
             "docs",
         ),
     ),
-    ("uvloop", ("nodes.runtime", "nodes.client.aio", "tests", "benchmarks")),
+    ("uvloop", ("nodes.runtime", "nodes.client.aio", "txstore.pgwire", "tests", "benchmarks")),
     ("pickle", ()),
 ]
 # The markers are split in two, so that this file passes its own check.

@@ -1,7 +1,8 @@
-"""Defines the store's permissions, the log of operations, and the orders that wait for the worker."""
+"""Defines the store's permissions, the log of operations, the worker's orders, and the passwords for SQL."""
 
 from __future__ import annotations
 
+from django.conf import settings
 from django.db import models
 
 READ, WRITE, OPERATE = "txstore.read", "txstore.write", "txstore.operate"
@@ -56,3 +57,16 @@ class Order(models.Model):
 
     def __str__(self) -> str:
         return f"order {self.pk}"
+
+
+class SqlPassword(models.Model):
+    """Holds what PostgreSQL's protocol needs of a user's password (txstore/accounts/scram.py)."""
+
+    user = models.OneToOneField(settings.AUTH_USER_MODEL, models.CASCADE, primary_key=True)
+    encrypted = models.TextField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"the SQL password of user {self.pk}"

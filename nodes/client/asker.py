@@ -39,6 +39,9 @@ class Asker:
     def gateways(self) -> Candidates:
         return self._pool.gateways()
 
+    def in_order(self) -> Candidates:
+        return self._pool.in_order()
+
     def ask(
         self,
         candidates: Candidates,

@@ -105,9 +105,10 @@ class Calls(BulkCalls):
         """Closes the idle connections. Later calls raise Unavailable."""
         self._pool.close()
 
-    async def submit(self, request: Request) -> Reply:
-        """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its fate stays unknown."""
-        return await Submission(self._asker, request).run()
+    async def submit(self, request: Request, in_order: bool = False) -> Reply:
+        """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its fate stays unknown. With
+        `in_order`, it goes to the first address that answers, instead of the best gateway."""
+        return await Submission(self._asker, request, in_order).run()
 
     async def execute(
         self,

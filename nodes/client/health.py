@@ -63,7 +63,14 @@ class Health:
 
     def candidates(self, first: int = ANY) -> Candidates:
         """Returns all nodes, beginning with `first` unless it is suspect."""
-        turn, now = next(self._turns), self._now()
+        return self._from(next(self._turns), first)
+
+    def in_order(self) -> Candidates:
+        """Returns all nodes in a fixed order, with the suspects last."""
+        return self._from(0, ANY)
+
+    def _from(self, turn: int, first: int) -> Candidates:
+        now = self._now()
         healthy: list[int] = []
         suspects: list[int] = []
         with self._lock:

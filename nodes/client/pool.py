@@ -86,6 +86,9 @@ class Pool:
         """Returns the nodes for a transaction or read to try, beginning with the recommended gateway."""
         return self._health.gateways()
 
+    def in_order(self) -> Candidates:
+        return self._health.in_order()
+
     async def ask(
         self,
         candidates: Candidates,

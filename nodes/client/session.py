@@ -34,14 +34,16 @@ T = TypeVar("T")
 
 class Interactive:
     """Takes one call at a time. `left` returns the seconds that a call may take. `id` is "" before `begin`. `begun` has
-    the time limits, or is None if another program began the transaction. `reply` is the result of `commit`."""
+    the time limits, or is None if another program began the transaction. `reply` is the result of `commit`.
+    A caller may set `timeout`, which then replaces `left`."""
 
     def __init__(self, asker: Asker, left: Callable[[], float], age: str = "", id: str = "") -> None:
         self.id = id
         self.begun: Begun | None = None
         self.reply: Reply | None = None
         self._asker = asker
-        self._left = left
+        self.timeout: float | None = None
+        self._left = lambda: self.timeout or left()
         self._age = age
         self._conversation = Conversation(asker, id, is_numbered=False) if id else None
         self._end = ""  # says how the transaction ended, for error messages; "" while it is open

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from nodes.client.admission import NodeDown
 from nodes.client.asker import Asker
 from nodes.client.exchange import Lost, NotSent
+from nodes.client.health import Candidates
 from nodes.client.questions import ANSWER_MARGIN_S, committed_at, milliseconds
 from nodes.client.surroundings import Deadline, Pauses
 from nodes.errors import (
@@ -47,8 +48,9 @@ LEAST_ATTEMPT_S = 0.25
 
 
 class Submission:
-    def __init__(self, asker: Asker, request: Request) -> None:
+    def __init__(self, asker: Asker, request: Request, in_order: bool = False) -> None:
         self._asker = asker
+        self._in_order = in_order
         self._request = request
         self._read_only = _is_read_only(request)
         seconds = request.timeout_ms / 1000
@@ -78,9 +80,7 @@ class Submission:
 
     async def _attempt(self) -> Reply:
         """Makes one attempt at the first node that accepts it."""
-        # Any node's replicas can answer a stale read, so those go round robin.
-        candidates = self._asker.candidates() if self._request.max_staleness_ms else self._asker.gateways()
-        reasons = []
+        candidates, reasons = self._candidates(), []
         while candidates:
             try:
                 answer, named = await self._asker.ask(
@@ -95,6 +95,12 @@ class Submission:
             self._attempts += 1
             return await self._judged(answer, named)
         raise Unavailable(f"no node takes the request: {'; '.join(reasons)}")
+
+    def _candidates(self) -> Candidates:
+        if self._in_order:
+            return self._asker.in_order()
+        # Any node's replicas can answer a stale read, so those go round robin.
+        return self._asker.candidates() if self._request.max_staleness_ms else self._asker.gateways()
 
     def _call(self, number: int) -> Call:
         left_ms = milliseconds(self._begin_by.left())

@@ -56,6 +56,8 @@ class Execution:
         return await self._gateway.statements.merge(bounds, rows, self._user, self._deadline)
 
     async def _indirect(self, number: int, bound: Bound) -> Results:
+        if bound.description is not None:
+            return [Result(list(bound.columns), description=bound.description)]
         call, access = bound.call, self._access
         entries = [] if call is None else [(id, version) for _, id, version in call.entries]
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)

@@ -9,11 +9,10 @@ import msgspec
 
 from nodes.gateway.shard_reads import ShardReads
 from nodes.gateway.statements import decoded, parts_of
-from nodes.requests import Column, Result
-from nodes.sql.bound import Bound
-from nodes.sql.schema import TEXT, Fragment
+from nodes.requests import Result
+from nodes.sql.bound import EXPLAINED, Bound
+from nodes.sql.schema import Fragment
 
-COLUMNS = (Column("QUERY PLAN", TEXT),)
 MOST_LINES, MOST_CHARACTERS = 500, 300
 
 
@@ -58,4 +57,4 @@ def _short(sql: str) -> str:
 
 
 def _result(lines: list[str]) -> Result:
-    return Result(list(COLUMNS), [[line] for line in lines], len(lines))
+    return Result(list(EXPLAINED), [[line] for line in lines], len(lines))

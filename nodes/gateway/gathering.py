@@ -146,6 +146,9 @@ class Gathering:
                 bound.is_explained,
                 explains,
                 self._past,
+                bound.as_text,
+                bound.is_qualified,
+                reads.user,
             )
             found: Evaluated = await reads.compute(work)
             if found.is_stale:

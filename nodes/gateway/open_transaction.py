@@ -10,7 +10,7 @@ from nodes import ids
 from nodes.core.txn.attempt import Aborted, Attempt, Committed, Unknown, Unsent
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.session import OVER, Session
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, NotSupported, StoreError, TransactionAborted
+from nodes.errors import DID_NOT_HAPPEN, BadRequest, NotSupported, StoreError, TooLarge, TransactionAborted
 from nodes.gateway.access import Steps
 from nodes.gateway.attempts import HOME
 from nodes.gateway.execution import Execution
@@ -134,7 +134,7 @@ class OpenTransaction:
         if self.is_over:
             return
         if isinstance(results, StoreError):
-            self._is_failed, results.info.retryable = True, False
+            self._is_failed, results.info.retryable = not _may_ask_for_pages(results, bounds), False
         self._answer(results)
 
     # -- savepoints
@@ -231,6 +231,11 @@ class OpenTransaction:
         self._around.counts.finished("interactive", self.record.code or COMMITTED, seconds)
         self._sessions.on_ended(self.txn, end)
         self._answer(end if answer is None else answer)
+
+
+def _may_ask_for_pages(error: StoreError, bounds: list[Bound]) -> bool:
+    """The server for PostgreSQL's protocol repeats a read page by page if its result is too large."""
+    return isinstance(error, TooLarge) and len(bounds) == 1 and bounds[0].as_text and bounds[0].reads_only
 
 
 def _refuse_catalog_locks(bounds: list[Bound]) -> None:

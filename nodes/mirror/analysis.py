@@ -130,6 +130,7 @@ def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef],
     plan.changed += [entry.name for entry, count in gathered.sequences if count]
     if planner.reads_catalogs or mirror.sees_catalogs(text.mentioned(sql)):
         plan.catalog = mirror.entries.version
+        gathered.reads_catalogs = not gathered.tables and not plan.changed
 
 
 def _constraints(mirror: Mirror, given: text.Text) -> tuple[tuple[str, ...], bool]:

@@ -45,14 +45,14 @@ class Lost(Unavailable):
 
 class Connection:
     """Talks to the server whose socket is in `home`, and waits for it if it is starting. Raises Lost, here and in every
-    method. `trees` collects the trees that PostgreSQL prints."""
+    method. `trees` collects the trees that PostgreSQL prints. It waits until `database` is free, if that is given."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, database: str = "") -> None:
         self.trees: list[str] = []
         until = time.monotonic() + CONNECT_S
         while True:
             try:
-                self._slot, self._connection = _open(home)
+                self._slot, self._connection = _open(home, database)
                 break
             except OSError as error:
                 if time.monotonic() > until:
@@ -170,9 +170,9 @@ def _error_of(result: Result) -> StoreError:
     return _CLASSES.get(sqlstate[:2], BadRequest)(message, sqlstate=sqlstate, detail=detail)
 
 
-def _open(home: Path) -> tuple[IO[str], pq.abc.PGconn]:
+def _open(home: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
     """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
-    for slot, database in _free_slots(home):
+    for slot, database in [_slot(home, wanted)] if wanted else _free_slots(home):
         connection = _connect(home, "txstore", database)
         if b"does not exist" in connection.error_message:
             _create(home, database)
@@ -187,7 +187,7 @@ def _open(home: Path) -> tuple[IO[str], pq.abc.PGconn]:
         slot.close()
         if not claimed:
             raise ConnectionError(why)
-    raise AssertionError("the slots have no end")
+    raise ConnectionError(f"an earlier session still uses the database {wanted}")
 
 
 def _is_open(connection: pq.abc.PGconn) -> bool:
@@ -197,6 +197,12 @@ def _is_open(connection: pq.abc.PGconn) -> bool:
 def _connect(home: Path, user: str, database: str) -> pq.abc.PGconn:
     settings = "client_encoding=UTF8 options='' port=5432 sslmode=disable gssencmode=disable"  # whatever PG* says
     return pq.PGconn.connect(f"host='{home}' user={user} dbname={database} {settings}".encode())
+
+
+def _slot(home: Path, database: str) -> tuple[IO[str], str]:
+    slot = (home / database).open("w")
+    fcntl.flock(slot, fcntl.LOCK_EX)
+    return slot, database
 
 
 def _free_slots(home: Path) -> Iterator[tuple[IO[str], str]]:

@@ -7,7 +7,7 @@ So an evaluation has no effect, and the gateway may repeat it with more rows.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, ClassVar
 
 import msgspec
@@ -20,7 +20,7 @@ from nodes.json_values import large_as_text
 from nodes.mirror import filling
 from nodes.mirror.connection import Cells, Lost, Result, string
 from nodes.mirror.mirror import Mirror
-from nodes.mirror.work import with_mirror
+from nodes.mirror.work import process, with_mirror
 from nodes.requests import Column
 from nodes.requests import Result as StatementResult
 from nodes.sql import text, types
@@ -59,7 +59,8 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
 
     `seed` is different for each statement, and makes its random numbers and its hidden keys. The result continues the
     encoded Result `earlier`, if there is one. `past` is as in `with_mirror`. If it `is_dry`, nothing is to be
-    written. With `explains`, the result is PostgreSQL's account of the run.
+    written. With `explains`, the result is PostgreSQL's account of the run. `as_text` and `is_qualified` are
+    as in `Statement`.
     """
 
     answer: ClassVar[Any] = Evaluated
@@ -75,9 +76,14 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
     is_dry: bool = False
     explains: bool = False
     past: int = 0
+    as_text: bool = False
+    is_qualified: bool = False
+    user: int = 0
 
     def run(self, evaluator: Evaluator) -> Evaluated:
-        return with_mirror(evaluator, self.past, lambda mirror: _Evaluation(mirror, self).run())
+        needs_lasting_ids = self.as_text and self.call.plan.reads_catalogs and not self.past
+        with process.in_database_of(self.user) if needs_lasting_ids else nullcontext():
+            return with_mirror(evaluator, self.past, lambda mirror: _Evaluation(mirror, self).run())
 
 
 class _Evaluation:
@@ -163,13 +169,13 @@ class _Evaluation:
         calls = [f"setseed({xxhash.xxh3_64_intdigest(work.seed) / 2**64})"]
         calls += [setting(sequence, value) for (sequence, _), value in zip(plan.sequences, work.counters, strict=True)]
         script += [filling.clock(work.call.values[-1]), *(f"SELECT {call}" for call in calls)]
+        script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
         return self._mirror.connection.run("; ".join(script), [data for _, data in fills])
 
     def _result(self, returned: Cells, count: int) -> Evaluated:
         work = self._work
-        parsers = (
-            [types.parser(TEXT)] if work.explains else [types.result_parser(column.type) for column in work.columns]
-        )
+        kinds = [TEXT] if work.explains else [TEXT if work.as_text else column.type for column in work.columns]
+        parsers = [types.result_parser(kind) for kind in kinds]
         result = (
             msgspec.msgpack.decode(work.earlier, type=StatementResult)
             if work.earlier

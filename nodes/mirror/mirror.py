@@ -28,7 +28,7 @@ LOADED_AT_ONCE = 100  # a transaction of PostgreSQL can lock only so many tables
 MOST_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MOST_DEAD_ENTRIES = 300
 
-_SEES_CATALOGS = re.compile(r"pg_\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description")
+_SEES_CATALOGS = re.compile(r"pg_(?!sleep)\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description")
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
 
 

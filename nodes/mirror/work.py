@@ -28,6 +28,7 @@ from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TableDef
 
 KEPT_CHARACTERS, KEPT_BYTES = 10_000, 64 << 10  # the node's event loop decodes and binds plans up to this size
 MOST_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
+USER_DATABASES = 8  # users share this many databases with lasting object ids
 
 T = TypeVar("T")
 
@@ -40,6 +41,7 @@ class _Process:
         self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process
         self.on_upkeep: Callable[[bool], None] = lambda begins: None
         self.mirror: Mirror | None = None
+        self.database = ""  # "" stands for any free one
         self.entries = Entries()
         self.stored: dict[str, TableDef] = {}  # the entries as the store has them
         self.followed: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `past`
@@ -54,11 +56,23 @@ class _Process:
         finally:
             self.on_upkeep(False)
 
+    @contextmanager
+    def in_database_of(self, user: int) -> Iterator[None]:
+        """Tools such as psql look up an object's id, and use it in their next query. Each database has other ids, so
+        all helpers take turns in the same one for such queries."""
+        self.disconnect()
+        self.database = f"catalog{user % USER_DATABASES}"
+        try:
+            yield
+        finally:
+            self.database = ""
+            self.disconnect()
+
     def connected(self) -> Mirror:
         if self.mirror is None or not self.mirror.connection.is_open:
             self.disconnect()
             with self.upkeep():
-                connection = Connection(self.home)
+                connection = Connection(self.home, self.database)
                 self.on_connected(connection.pid)
                 self.mirror = Mirror(connection, self.upkeep)
         return self.mirror

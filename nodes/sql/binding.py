@@ -13,13 +13,14 @@ from itertools import chain, product
 from typing import Any
 
 from nodes.errors import BadRequest, ConstraintViolation, TooLarge
-from nodes.requests import Params, Value
+from nodes.requests import Description, Params, Value
 from nodes.sql import keys, types
-from nodes.sql.bound import Bound, Call, Merge
+from nodes.sql.bound import EXPLAINED, Bound, Call, Merge
 from nodes.sql.patience import check_copies
 from nodes.sql.plan import Insert, Plan, Route, Search, Texts
 from nodes.sql.schema import BYTEA, CATALOG_TABLE, SKIP_LOCKED, Fragment, Lock, RowLocks, TableDef
 from nodes.sql.text import MAX_PARAMETERS
+from nodes.sql.texts import reader
 from nodes.sql.values.functions import evaluate
 
 MAX_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
@@ -38,10 +39,11 @@ def snapshot_of(table: TableDef, ts_parameter: int) -> str:
 class Arguments:
     """Checks a statement's parameters, and appends the transaction's time as one more."""
 
-    __slots__ = ("encoders", "names", "has_bytes")
+    __slots__ = ("encoders", "readers", "names", "has_bytes")
 
     def __init__(self, parameters: Sequence[str], names: list[str] | None) -> None:
         self.encoders: list[Callable[[Value], Value]] = [types.encoder(name) for name in parameters]
+        self.readers: list[Callable[[Value], Value]] = [reader(name) for name in parameters]
         self.names = names
         self.has_bytes = BYTEA in parameters
 
@@ -52,7 +54,7 @@ class Arguments:
             if encode is types.encoder(BYTEA) and type(value) is str:
                 raise BadRequest("a parameter of type bytea takes bytes, not a text", sqlstate="22P02")
 
-    def values(self, params: Params, now: int) -> list[Value]:
+    def values(self, params: Params, now: int, as_text: bool) -> list[Value]:
         """Returns the values in order, in the engine's form. Raises 42P02 for too few and 08P01 for too many."""
         if self.names is not None:
             params = self._named(params)
@@ -63,7 +65,8 @@ class Arguments:
         if len(params) != len(self.encoders):
             sqlstate = "42P02" if len(params) < len(self.encoders) else "08P01"
             raise BadRequest(f"{len(params)} parameters given, {len(self.encoders)} needed", sqlstate=sqlstate)
-        values = [encode(value) for encode, value in zip(self.encoders, params, strict=True)]
+        encoders = self.readers if as_text else self.encoders
+        values = [encode(value) for encode, value in zip(encoders, params, strict=True)]
         values.append(now)
         return values
 
@@ -300,10 +303,12 @@ class Binder:
         elif plan.fast is not None:
             self.fast = InsertBinder(plan, plan.fast, self._merge)
 
-    def bind(self, number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0) -> Bound:
+    def bind(
+        self, number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0, as_text: bool = False
+    ) -> Bound:
         """Binds for `shards` user shards. `now` is the transaction's time in microseconds since 1970. Raises
         BadRequest for missing or invalid parameters."""
-        plan, values = self.plan, self.arguments.values(params, now)
+        plan, values = self.plan, self.arguments.values(params, now, as_text)
         if self.fast is not None:
             bound = self.fast.bind(number, values, shards, expect_rows)
         else:
@@ -312,4 +317,12 @@ class Binder:
             bound.call = Call(plan.gathered, values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
+        return bound
+
+    def describe(self) -> Bound:
+        """Returns a read that runs nothing. It waits for the newest catalog, because no shard checks its plan."""
+        plan = self.plan
+        reads_catalogs = plan.gathered is not None and plan.gathered.reads_catalogs
+        bound = Bound("select", {}, Merge(), EXPLAINED if plan.is_explained else plan.columns, -1, reads_only=True)
+        bound.text, bound.catalog, bound.description = plan.text, 0, Description(plan.parameters, reads_catalogs)
         return bound

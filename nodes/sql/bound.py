@@ -7,9 +7,11 @@ from typing import Any
 import msgspec
 
 from nodes.errors import ErrorInfo
-from nodes.requests import Column, Page
+from nodes.requests import Column, Description, Page
 from nodes.sql.plan import Gathered
-from nodes.sql.schema import Fragment
+from nodes.sql.schema import TEXT, Fragment
+
+EXPLAINED = (Column("QUERY PLAN", TEXT),)
 
 Decoded = tuple[int, ...]
 """Positions of the result columns that must be converted for the client (`types.decoder`)."""
@@ -42,9 +44,9 @@ class Call(msgspec.Struct, array_like=True):
 class Bound(msgspec.Struct, array_like=True):
     """A bound plan holds each shard's fragment (0 is `s0`) and says how to merge the answers.
 
-    `reads_only` comes from the plan, and `from_json` from the statement. `kept` names the changed table if that table
-    is reserved for programs that hold the cluster secret. A statement with a `call` is gathered, and its `fragments`
-    are only the alternative.
+    `reads_only` comes from the plan, and `from_json`, `as_text` and `is_qualified` from the statement. `kept` names the
+    changed table if that table is reserved for programs that hold the cluster secret. A statement with a `call` is
+    gathered, and its `fragments` are only the alternative.
     """
 
     kind: str
@@ -61,6 +63,9 @@ class Bound(msgspec.Struct, array_like=True):
     is_explained: bool = False
     catalog: int = -1  # if this is not -1, no shard checks the plan, and `s0` must confirm this catalog version
     constraints: tuple[tuple[str, ...], bool] | None = None  # see `Plan`
+    as_text: bool = False
+    is_qualified: bool = False
+    description: Description | None = None  # the statement is only described
 
     @property
     def is_direct(self) -> bool:

@@ -159,7 +159,8 @@ class Gathered(msgspec.Struct, array_like=True):
     `references` their foreign keys. `sequences` are those that the statement may use, each with the number of values
     that it certainly takes: 0 if it only looks at it, and -1 if that is unknown.
     A write may run page by page over the rows of the scan `paged`, unless that is -1. If it `may_replace_rows`, a row
-    that looks updated may have been deleted and inserted again.
+    that looks updated may have been deleted and inserted again. If it `reads_catalogs`, it uses no table of a user,
+    and changes nothing.
     """
 
     sql: str
@@ -176,6 +177,7 @@ class Gathered(msgspec.Struct, array_like=True):
     sets_sequences: bool = False
     stream: Stream | None = None
     may_replace_rows: bool = False
+    reads_catalogs: bool = False
 
 
 # -- both

@@ -105,10 +105,13 @@ def _mixed() -> NotSupported:
 
 
 def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us: int) -> Bound:
-    if binder.arguments.has_bytes and not statement.from_json:
+    if statement.is_described:
+        return binder.describe()
+    if binder.arguments.has_bytes and not statement.from_json and not statement.as_text:
         binder.arguments.refuse_base64(statement.params)
-    bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us)
-    bound.from_json = statement.from_json
+    bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us, statement.as_text)
+    bound.as_text, bound.is_qualified = statement.as_text, statement.is_qualified
+    bound.from_json = statement.from_json and not statement.as_text
     if statement.page is not None and bound.call is not None and bound.call.plan.stream is not None:
         bound.call.page, bound.fragments = statement.page, {}
     elif statement.page is not None and statement.page.after:

@@ -12,21 +12,15 @@ from typing import NamedTuple
 from nodes.errors import BadRequest, NotSupported, TooLarge
 from nodes.requests import Params
 from nodes.sql.types import check_text
+from nodes.tokens import Token, name, tokens_of
 
 MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
 NUMBERED, MARKS, NAMED = range(3)
 QUERY, DDL, CONSTRAINTS = "query", "ddl", "constraints"
 
-_TOKEN = re.compile(
-    r"""\s++|--[^\r\n]*+|(?P<comment>/\*)|(?P<token>[eE]'(?:[^'\\]|\\.|'')*+'?|(?:'[^']*+'?)++|(?:"[^"]*+"?)++
-    |(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)|::|[:$]?\w[\w$]*+|.)""",
-    re.S | re.X,
-)
-_COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
 _WORD = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
 _NUMBERED = re.compile(r"\$[0-9]+")
 _CLOCKS = frozenset(("current_timestamp", "current_date", "current_time", "localtimestamp", "localtime"))
-_LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz")
 _DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
@@ -36,12 +30,6 @@ _OTHER_STATEMENTS = re.compile(
     "|end|execute|explain|fetch|grant|import|listen|load|lock|move|notify|prepare|reassign|refresh|reindex|release"
     "|reset|revoke|rollback|savepoint|security|set|show|start|unlisten|vacuum|comment|truncate"
 )
-
-
-class Token(NamedTuple):
-    word: str  # in lower case, unless it is quoted
-    start: int
-    end: int
 
 
 class Text(NamedTuple):
@@ -69,7 +57,7 @@ def read(sql: str, style: int) -> Text:
     """Raises BadRequest for a text that is too long, or that is a kind of statement which the store does not run."""
     if len(sql) > MAX_LENGTH:
         raise TooLarge(f"a statement has over {MAX_LENGTH} characters: send many rows in several statements")
-    tokens = _one_statement(_tokens(check_text(sql)))
+    tokens = _one_statement(tokens_of(check_text(sql)))
     skipped = _explain_length(tokens)
     edits = [(Token("", 0, tokens[skipped].start), "")] if skipped else []
     tokens = tokens[skipped:]
@@ -92,7 +80,7 @@ def read(sql: str, style: int) -> Text:
 def mentioned(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
     words = {name(bare) for _, bare in _WORD.findall(sql) if bare}
-    for token in _tokens(sql) if '"' in sql else ():
+    for token in tokens_of(sql) if '"' in sql else ():
         if '"' in token.word:
             words.update(name(f'"{quoted}"') for quoted, _ in _WORD.findall(token.word) if quoted)
     return words | {word[1:] for word in words if word.startswith("_")}  # `_x` is the array of the type x
@@ -105,24 +93,6 @@ def _creates_from_query(words: list[str]) -> bool:
         if word == "as" and not depth:
             return True
     return False
-
-
-def name(word: str) -> str:
-    """Folds and shortens an identifier as PostgreSQL does."""
-    folded = word[1:-1].replace('""', '"') if word[0] == '"' else word.translate(_LOWER)
-    return folded if len(folded) < 16 else folded.encode()[:63].decode(errors="ignore")
-
-
-def _tokens(sql: str) -> list[Token]:
-    found, at = [], 0
-    while match := _TOKEN.match(sql, at):
-        at = match.end()
-        if word := match["token"]:
-            found.append(Token(word if word[-1] in "\"'" else word.translate(_LOWER), match.start(), at))
-        depth = 1 if match["comment"] else 0
-        while depth and (edge := _COMMENT_EDGE.search(sql, at)):
-            depth, at = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]], edge.end()
-    return found
 
 
 def _one_statement(tokens: list[Token]) -> list[Token]:

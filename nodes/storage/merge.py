@@ -13,6 +13,7 @@ from nodes.requests import Result, Value
 from nodes.sql.bound import Bound, Merge
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import ShardRows, quote
+from nodes.sql.texts import written
 from nodes.sql.types import to_client
 from nodes.sql.values.functions import scratch
 from nodes.storage.sqlite_connection import collected
@@ -57,7 +58,9 @@ def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
     else:
         found = _joined(plan, rows)
         count = sum(answer.row_count for answer in rows.values())
-    if plan.decode:
+    if bound.as_text:
+        found = written(found, [column.type for column in bound.columns])
+    elif plan.decode:
         found = [_given(row, bound) for row in found]
     return Result(list(bound.columns), found, count)
 

@@ -69,9 +69,9 @@ def _environment_of(pid: int) -> list[bytes]:
 def ports() -> dict[str, str]:
     """Returns variables with free ports, three consecutive ones for the nodes."""
     while True:
-        web, first = free_ports(2)
-        if web not in range(first, first + 3) and all(is_free(port) for port in range(first, first + 3)):
-            return {"TXSTORE_WEB_PORT": str(web), "TXSTORE_NODE_PORT": str(first)}
+        web, sql, first = free_ports(3)
+        if {web, sql}.isdisjoint(range(first, first + 3)) and all(is_free(port) for port in range(first, first + 3)):
+            return {"TXSTORE_WEB_PORT": str(web), "TXSTORE_SQL_PORT": str(sql), "TXSTORE_NODE_PORT": str(first)}
 
 
 @pytest.fixture

@@ -82,7 +82,7 @@ def _period(cache: BaseCache, key: str, now: float, period_s: int) -> float:
 
 
 def address_of(request: HttpRequest) -> str:
-    """Returns the caller's address. For IPv6 it returns the /64 prefix, because one machine may own all of it.
+    """Returns the caller's address, as `caller_at` does.
 
     `X-Forwarded-For` counts only with TXSTORE_PROXIES. Each proxy appends one address, and the caller can forge all
     earlier ones.
@@ -91,10 +91,15 @@ def address_of(request: HttpRequest) -> str:
     if settings.PROXIES:
         told = request.META.get("HTTP_X_FORWARDED_FOR", "").split(",")
         address = told[-settings.PROXIES].strip() if len(told) >= settings.PROXIES else address
+    return caller_at(address) or str(request.META.get("REMOTE_ADDR", ""))
+
+
+def caller_at(address: str) -> str:
+    """Returns "" for an invalid address. For IPv6 it returns the /64 prefix, because one machine may own all of it."""
     try:
         found = ipaddress.ip_address(address)
     except ValueError:
-        return str(request.META.get("REMOTE_ADDR", ""))
+        return ""
     if isinstance(found, ipaddress.IPv6Address):
         found = found.ipv4_mapped or ipaddress.ip_network((found, 64), strict=False).network_address
     return str(found)

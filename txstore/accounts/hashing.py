@@ -10,8 +10,10 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
+from django.utils.encoding import force_str
 
 from nodes.client.work import interruptible
+from txstore.accounts import scram
 
 NICENESS = 12
 
@@ -39,6 +41,11 @@ class Hasher(PBKDF2PasswordHasher):
     """Computes Django's usual hashes. One that waits for the background thread is dropped if its caller hangs up."""
 
     def encode(self, password: str, salt: str, iterations: int | None = None) -> str:
+        hashed = self._hash(password, salt, iterations)
+        scram.note(hashed, force_str(password, errors="replace"))
+        return hashed
+
+    def _hash(self, password: str, salt: str, iterations: int | None) -> str:
         if not _is_deferred.get():
             return str(super().encode(password, salt, iterations))
         hashed = _background.submit(super().encode, password, salt, iterations)

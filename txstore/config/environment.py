@@ -23,6 +23,7 @@ PASSWORD_MIN = 20
 CONNECT_S = 5
 SQLITE_PATIENCE_S = 20
 POOL_SIZE_MAX = 16
+SQL_PORT = 5433
 
 
 def database(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
@@ -83,6 +84,22 @@ def proxies(environment: Mapping[str, str]) -> int:
             f"TXSTORE_PROXIES must be the number of proxies in front of the web server, not {text!r}."
         )
     return int(text)
+
+
+def sql_port(environment: Mapping[str, str]) -> int:
+    """Returns the port for PostgreSQL's protocol."""
+    text = environment.get("TXSTORE_SQL_PORT") or str(SQL_PORT)
+    if not text.isascii() or not text.isdecimal() or not 0 < int(text) < 65_536:
+        raise ImproperlyConfigured(f"TXSTORE_SQL_PORT is a whole number from 1 to 65535, not {text!r}.")
+    return int(text)
+
+
+def sql_certificate(environment: Mapping[str, str]) -> tuple[str, str] | None:
+    """Returns the files with the SQL server's certificate and its key, or None if the server offers no TLS."""
+    certificate, key = environment.get("TXSTORE_SQL_CERTIFICATE") or "", environment.get("TXSTORE_SQL_KEY") or ""
+    if bool(certificate) != bool(key):
+        raise ImproperlyConfigured("TXSTORE_SQL_CERTIFICATE and TXSTORE_SQL_KEY must be set together.")
+    return (certificate, key) if key else None
 
 
 def refuse_addresses(addresses: Sequence[str]) -> None:

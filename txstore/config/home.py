@@ -95,7 +95,7 @@ class Home:
         return self.node_folder(node) / "data" / "lock"
 
     def log_file(self, program: str) -> Path:
-        """Returns the log of `web`, `worker` or `beat`. A node's log is in its own folder."""
+        """Returns the log of `web`, `sql`, `worker` or `beat`. A node's log is in its own folder."""
         return self.path / "logs" / program
 
     def exists(self) -> bool:

@@ -1,4 +1,4 @@
-"""Defines what `make up` starts: the nodes, the web server, a Celery worker and beat.
+"""Defines what `make up` starts: the nodes, the web server, the SQL server, a Celery worker and beat.
 
 It reads the options from the environment, and refuses wrong ones before it changes anything.
 
@@ -22,6 +22,7 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from txstore.config import secret_files
+from txstore.config.environment import SQL_PORT
 from txstore.config.home import NODE_MAX, Home, HomeError, Shape, module_search
 from txstore.machine.steps import Steps
 from txstore.machine.supervisor import Program
@@ -36,6 +37,7 @@ BACK_OFF_S_MAX = 30.0
 MUST_NOT_RUN = 3  # the exit status of a node that was removed from its cluster, or is a stranger in it
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 FOR_LONE_PROGRAMS = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
+CERTIFICATE_FILES = ("TXSTORE_SQL_CERTIFICATE", "TXSTORE_SQL_KEY")
 
 
 @dataclass(frozen=True)
@@ -47,6 +49,7 @@ class Options:
     node_port: int
     restart_s: float | None
     metrics_port: int = FIRST_NODE_PORT + METRICS_PORT_OFFSET
+    sql_port: int = SQL_PORT
 
     def addresses(self) -> dict[int, str]:
         return {node: f"127.0.0.1:{self.node_port + node - 1}" for node in range(1, self.shape.nodes + 1)}
@@ -72,7 +75,19 @@ def options_from(environment: Mapping[str, str], home: Home) -> Options:
         node_port=_integer(environment, "TXSTORE_NODE_PORT", FIRST_NODE_PORT, 1, PORT_MAX - nodes + 1),
         restart_s=_restart_s(environment.get("TXSTORE_RESTART_S") or "1"),
     )
-    return replace(options, metrics_port=_metrics_port(environment, options))
+    options = replace(options, metrics_port=_metrics_port(environment, options))
+    return replace(options, sql_port=_sql_port(environment, options))
+
+
+def _sql_port(environment: Mapping[str, str], options: Options) -> int:
+    """A machine's second PostgreSQL usually has the default port, so the default is the first free one from there."""
+    firsts = filter(None, (options.node_port, options.metrics_port))
+    own = {options.web_port, *(first + node for first in firsts for node in range(options.shape.nodes))}
+    if not environment.get("TXSTORE_SQL_PORT"):
+        return next(port for port in range(SQL_PORT, PORT_MAX) if port not in own and is_free(port))
+    if (port := _integer(environment, "TXSTORE_SQL_PORT", SQL_PORT, 1, PORT_MAX)) in own:
+        raise HomeError(f"Port {port} is configured twice: it is TXSTORE_SQL_PORT, and the cluster uses it too.")
+    return port
 
 
 def _metrics_port(environment: Mapping[str, str], options: Options) -> int:
@@ -129,7 +144,7 @@ def refuse_ports(options: Options) -> None:
             f"Port {options.web_port} is configured twice: TXSTORE_WEB_PORT and {wanted[options.web_port]}."
         )
     deadline = time.monotonic() + PORT_GRACE_S
-    for port, whose in {options.web_port: "TXSTORE_WEB_PORT", **wanted}.items():
+    for port, whose in {options.web_port: "TXSTORE_WEB_PORT", options.sql_port: "TXSTORE_SQL_PORT", **wanted}.items():
         while not is_free(port):
             if time.monotonic() > deadline:
                 raise HomeError(f"Port {port} of 127.0.0.1 is taken by another program ({whose}).")
@@ -199,6 +214,7 @@ def _front(home: Home) -> list[Program]:
     celery = [sys.executable, "-m", "celery", "--app", "txstore.celery"]
     commands = {
         "web": [sys.executable, "-m", "txstore.web"],
+        "sql": [sys.executable, "-m", "txstore.pgwire"],
         # The pool uses threads, because a pool of processes would outlive a killed worker.
         "worker": [*celery, "worker", "--pool=threads", "--concurrency=4", "--without-gossip", "--without-mingle"],
         "beat": [*celery, "beat", "--pidfile="],
@@ -211,7 +227,7 @@ def _front(home: Home) -> list[Program]:
 
 def environment_for(home: Home, options: Options, inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the programs' environment: the caller's, plus this home and its port, with absolute paths."""
-    files = {f"{name}_FILE" for name in secret_files.NAMES} & inherited.keys()
+    files = {*(f"{name}_FILE" for name in secret_files.NAMES), *CERTIFICATE_FILES} & inherited.keys()
     return {
         **inherited,
         **{name: os.path.abspath(inherited[name]) for name in files if inherited[name]},
@@ -219,6 +235,7 @@ def environment_for(home: Home, options: Options, inherited: Mapping[str, str]) 
         "DJANGO_SETTINGS_MODULE": "txstore.settings",
         "PYTHONUNBUFFERED": "1",
         "TXSTORE_HOME": str(home.path),
+        "TXSTORE_SQL_PORT": str(options.sql_port),
         "TXSTORE_WEB_PORT": str(options.web_port),
     }
 
@@ -234,6 +251,14 @@ def missing(web_port: int, timeout_s: float) -> str:
         return "the nodes are not connected yet"
     except (OSError, HTTPException):
         return "the web server does not answer yet"
+
+
+def missing_sql(sql_port: int) -> str:
+    try:
+        socket.create_connection(("127.0.0.1", sql_port), timeout=1).close()
+    except OSError:
+        return "the SQL server does not answer yet"
+    return ""
 
 
 def _unready(answer: HTTPError) -> str:
@@ -263,7 +288,7 @@ class Welcome:
         else:
             self._said = True
             self._steps.end()
-            self._steps.say(welcome(self._home, self._options.web_port))
+            self._steps.say(welcome(self._home, self._options))
         if not self._said and time.monotonic() > self._impatient_at:
             self._impatient_at += self.PATIENCE_S
             self._steps.say(
@@ -272,10 +297,11 @@ class Welcome:
         return self.POLL_S
 
 
-def welcome(home: Home, web_port: int) -> str:
-    url = f"http://127.0.0.1:{web_port}"
+def welcome(home: Home, options: Options) -> str:
+    url, sql_url = f"http://127.0.0.1:{options.web_port}", f"postgresql://admin@127.0.0.1:{options.sql_port}/txstore"
     return (
         f"txstore is ready at {url}/ (API: {url}/api/v1/); Ctrl-C ends it.\n"
         f"The password of the user admin is in {home.admin_password_file}\n"
-        f'  curl -H "Authorization: Bearer $(cat {home.api_token_file})" {url}/api/v1/cluster'
+        f'  curl -H "Authorization: Bearer $(cat {home.api_token_file})" {url}/api/v1/cluster\n'
+        f'  PGPASSWORD=$(cat {home.admin_password_file}) psql "{sql_url}"'
     )

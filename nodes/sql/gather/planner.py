@@ -17,6 +17,7 @@ from nodes.sql.schema import CATALOG_TABLE, SEQUENCE, TABLE, TableDef
 from nodes.sql.tree import Node
 
 UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
+_SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
 _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
              "timeofday", "array_sample", "array_shuffle")  # fmt: skip
 
@@ -102,6 +103,8 @@ class Planner:
         self.plan.sequences += [
             (lean(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
         ]
+        if any(name in _SEQUENCE_STATES for name, _ in calls) and not self.plan.sequences:
+            self.plan.sequences = [(lean(each), 0) for each in loaded if each.kind == SEQUENCE]
 
     def _sequences_of_actions(self) -> list[TableDef]:
         """Returns the sequences from which a foreign key's SET DEFAULT may take values."""

@@ -59,7 +59,7 @@ def text_to_double(text: str | None) -> Double | None:
     return value
 
 
-def double_to_text(value: Double | None) -> str | None:
+def double_to_text(value: Double | None, fixed_digits: int = _FIXED_DIGITS) -> str | None:
     """Returns the shortest text that parses back to the same number."""
     if value is None or isinstance(value, str):
         return value
@@ -73,7 +73,7 @@ def double_to_text(value: Double | None) -> str | None:
         return "-0" if sign else "0"
     point = len(digits) + exponent  # digits before the decimal point
     minus = "-" if sign else ""
-    if not -4 <= point - 1 < _FIXED_DIGITS:
+    if not -4 <= point - 1 < fixed_digits:
         rest = f".{figures[1:]}" if len(figures) > 1 else ""
         return f"{minus}{figures[0]}{rest}e{'-' if point < 1 else '+'}{abs(point - 1):02d}"
     if point <= 0:

@@ -9,6 +9,7 @@ from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.core.management.base import BaseCommand
 
+from txstore.accounts import scram
 from txstore.machine import database
 
 
@@ -21,6 +22,8 @@ class Command(BaseCommand):
         database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
         users = get_user_model().objects
-        if not users.filter(username="admin").exists():
+        if (admin := users.filter(username="admin").first()) is None:
             users.create_superuser("admin", password=settings.HOME.admin_password())
+        elif scram.verifier_of(admin) is None and admin.check_password(settings.HOME.admin_password()):
+            scram.keep(admin)
         database.close_connections()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from functools import partial
 from signal import SIGTERM
 from typing import Any
 
@@ -18,7 +17,7 @@ from txstore.machine.supervisor import Supervisor, die_with_parent
 
 
 class Command(BaseCommand):
-    help = "Start the nodes, the web server, a Celery worker and beat; Ctrl-C ends all of them."
+    help = "Start the nodes, the web server, the SQL server, a Celery worker and beat; Ctrl-C ends all of them."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -53,7 +52,11 @@ class Command(BaseCommand):
     def _run(self, home: Home, options: up.Options, steps: Steps) -> None:
         environment = up.environment_for(home, options, os.environ)
         os.chdir(home.path)  # Celery imports from the current folder first, and the user may be anywhere
-        greeter = up.Welcome(home, options, partial(up.missing, options.web_port, timeout_s=2.0), steps)
+
+        def missing() -> str:
+            return up.missing(options.web_port, timeout_s=2.0) or up.missing_sql(options.sql_port)
+
+        greeter = up.Welcome(home, options, missing, steps)
 
         def each_turn() -> float:
             with suppress(OSError):  # if the disk is full, the next turn tries again

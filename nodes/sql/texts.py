@@ -1,0 +1,98 @@
+"""Converts between the engine's values and the texts of PostgreSQL's protocol, for statements `as_text`.
+
+*Left out*: parameters for dates and times in other formats than ISO 8601.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import lru_cache, partial
+
+from nodes.errors import BadRequest, NotSupported
+from nodes.requests import Value
+from nodes.sql import schema, types
+from nodes.sql.types import Convert
+from nodes.sql.values import arrays, binaries, doubles, moments, semantics
+
+_CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
+_ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?)?"
+_MOMENT = re.compile(rf"(?P<date>\d{{4}}-\d\d-\d\d)(?:[Tt ]{_CLOCK})?{_ZONE}", re.ASCII)
+_TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
+_ELEMENT = r'(?:"(?:[^"\\]|\\.)*+"|NULL(?=[,}])|(?!(?i:null)[,}])[^\s{},"\\]++)'
+_PLAIN_ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?:,{_ELEMENT})*+)?\}}", re.S)
+
+
+def _read_moment(type: str, text: str) -> Value:
+    """As in PostgreSQL, a type ignores the parts that it lacks."""
+    found = _MOMENT.fullmatch(text.strip(semantics.SPACES))
+    if found is None:
+        return moments.text_to_moment(text)  # this knows infinity, and raises the error for everything else
+    time = found["time"] if type != schema.DATE else None
+    zone = found["zone"] if type == schema.TIMESTAMPTZ else None
+    return moments.text_to_moment(f"{found['date']} {time or '00:00'}{zone or 'Z'}")
+
+
+def _read_time(text: str) -> Value:
+    found = _TIME.fullmatch(text.strip(semantics.SPACES))
+    if found is None:
+        raise NotSupported(f"the time {text!r:.60}: write HH:MM:SS")
+    return moments.text_to_moment(f"1970-01-01 {found['time']}Z")
+
+
+def _read_array(element: str, text: str) -> Value:
+    """Returns a list if that is simple, so that a search can use its elements. PostgreSQL reads all others."""
+    if element in types.NATIVE.values() and _PLAIN_ARRAY.fullmatch(text):
+        with suppress(BadRequest):
+            return arrays.parse(text, reader(element))
+    return text
+
+
+_READERS: dict[str, Convert] = {
+    **{name: types.encoder(name) for name in (*types.INTEGERS, schema.NUMERIC, schema.UUID)},
+    **{name: partial(_read_moment, name) for name in types.MOMENTS},
+    schema.TIME: _read_time,
+    schema.BOOLEAN: lambda text: bool(semantics.text_to_boolean(text)),
+    schema.BYTEA: binaries.text_to_bytes,
+    schema.DOUBLE: doubles.text_to_double,
+    schema.REAL: lambda text: types.encoder(schema.REAL)(doubles.text_to_double(text)),
+}
+
+
+@lru_cache(maxsize=1024)
+def reader(type: str) -> Convert:
+    """Returns the function that converts a parameter or NULL to the engine's form, or raises BadRequest."""
+    read = partial(_read_array, type[:-2]) if type.endswith("[]") else _READERS.get(type, str)
+
+    def convert(value: Value) -> Value:
+        if value is not None and not isinstance(value, str):
+            raise BadRequest("the parameters of this statement must be texts", sqlstate="22P02")
+        return None if value is None else read(types.check_text(value))
+
+    return convert
+
+
+def _write_timestamp(micros: int) -> str:
+    return str(moments.moment_to_text(micros)).removesuffix("+00")
+
+
+def _write_real(value: Value) -> Value:
+    return doubles.double_to_text(doubles.stored(types.to_client(schema.REAL, value)), fixed_digits=6)
+
+
+_WRITERS: dict[str, Convert] = {
+    schema.BOOLEAN: lambda value: "t" if value else "f",
+    schema.BYTEA: binaries.bytes_to_text,
+    schema.DOUBLE: lambda value: doubles.double_to_text(doubles.stored(float(value))),
+    schema.REAL: _write_real,
+    schema.DATE: moments.date_to_iso,
+    schema.TIME: lambda micros: "24:00:00" if micros == moments.DAY else _write_timestamp(micros)[11:],
+    schema.TIMESTAMP: _write_timestamp,
+    schema.TIMESTAMPTZ: moments.moment_to_text,
+}
+
+
+def written(rows: list[list[Value]], column_types: list[str]) -> list[list[Value]]:
+    """Returns a copy of the engine's rows, in which each value is a text or None."""
+    writers = [_WRITERS.get(type, str) for type in column_types]
+    return [[None if each is None else write(each) for write, each in zip(writers, row, strict=True)] for row in rows]

@@ -1,0 +1,60 @@
+"""Django loads a backend's `DatabaseWrapper` from this module."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db.backends.postgresql import base, operations, schema
+
+from txstore.backend.creation import DatabaseCreation
+from txstore.backend.features import DatabaseFeatures
+from txstore.backend.introspection import DatabaseIntrospection
+
+DEFAULTS = {"NAME": "txstore", "HOST": "127.0.0.1", "PORT": 5433}
+UNICODE = "COLLATE pg_c_utf8"  # under the store's own collation, UPPER changes only ASCII letters
+IGNORING_CASE = ("iexact", "icontains", "istartswith", "iendswith")
+
+
+class DatabaseOperations(operations.DatabaseOperations):
+    def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
+        if lookup_type in IGNORING_CASE:
+            return f"UPPER(%s::text {UNICODE})"
+        return f"%s::text {UNICODE}" if lookup_type == "iregex" else super().lookup_cast(lookup_type, internal_type)
+
+
+class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
+    def _create_like_index_sql(self, model: Any, field: Any) -> None:
+        """Text compares bytewise, so a second index for LIKE would equal the first."""
+
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    """The vendor stays "postgresql", so that applications choose their SQL for PostgreSQL."""
+
+    display_name = "txstore"
+    creation_class = DatabaseCreation
+    features_class = DatabaseFeatures
+    introspection_class = DatabaseIntrospection
+    ops_class = DatabaseOperations
+    SchemaEditorClass = DatabaseSchemaEditor
+
+    operators = {
+        name: sql.replace("UPPER(%s)", f"UPPER(%s::text {UNICODE})")
+        for name, sql in base.DatabaseWrapper.operators.items()
+    }
+    pattern_ops = {
+        name: sql.replace("UPPER({})", f"UPPER({{}} {UNICODE})")
+        for name, sql in base.DatabaseWrapper.pattern_ops.items()
+    }
+
+    def __init__(self, settings_dict: dict[str, Any], *args: Any) -> None:
+        settings_dict.update({name: value for name, value in DEFAULTS.items() if not settings_dict.get(name)})
+        # The nodes keep a plan for each text, so values must not be part of the text.
+        settings_dict["OPTIONS"].setdefault("server_side_binding", True)
+        super().__init__(settings_dict, *args)
+
+    def get_connection_params(self) -> dict[str, Any]:
+        if self.timezone_name != "UTC":
+            words = "txstore's time zone is UTC: set USE_TZ = True, and give the database no TIME_ZONE of its own."
+            raise ImproperlyConfigured(words)
+        return super().get_connection_params()

@@ -1,0 +1,258 @@
+"""Converts between the text format of values, which the nodes use, and PostgreSQL's binary format.
+
+The layouts are those of PostgreSQL's `send` and `recv` functions. psycopg has such converters, but they trust their
+input, and their Python values lose months and infinities.
+
+*Left out*: geometric types, bit strings, multiranges, records, and the types of full-text search.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import struct
+from collections.abc import Callable
+from datetime import datetime, time, timedelta
+from decimal import Decimal
+from functools import cache, partial
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from nodes.errors import NotSupported
+from txstore.pgwire import messages, types
+from txstore.pgwire.errors import refusal
+from txstore.pgwire.messages import Fields
+
+MALFORMED = "22P03"
+
+_EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (the time zone is always UTC)
+_MICROSECOND, _DAY = timedelta(microseconds=1), timedelta(days=1)
+_SPECIAL_NUMERICS = {"NaN": 0xC000, "Infinity": 0xD000, "-Infinity": 0xF000}
+_INTERVAL = re.compile(r"(?:(\S+) years? ?)?(?:(\S+) mons? ?)?(?:(\S+) days? ?)?(?:([+-]?)(\d+):(\d+):(\S+))?")
+_INFINITE_INTERVALS = {"infinity": (2**63 - 1, 2**31 - 1, 2**31 - 1), "-infinity": (-(2**63), -(2**31), -(2**31))}
+_ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*+"|[^{},"]++', re.S)
+_ESCAPED = re.compile(r"\\(.)", re.S)
+_EMPTY, _HAS_LOWER, _HAS_UPPER, _NO_LOWER, _NO_UPPER = 1, 2, 4, 8, 16  # the flags of a range
+_RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
+_MOST_DIMENSIONS, _MOST_ZEROS = 6, 1_000
+
+
+class Codec(NamedTuple):
+    pack: Callable[[str], bytes]
+    unpack: Callable[[bytes], str]
+
+
+def _number(layout: str, parse: Callable[[str], Any]) -> Codec:
+    form = struct.Struct(f">{layout}")
+    return Codec(lambda text: form.pack(parse(text)), lambda data: str(form.unpack(data)[0]))
+
+
+def _moment(layout: str, unit: timedelta, suffix: str = "") -> Codec:
+    form = struct.Struct(f">{layout}")
+    end = 1 << 8 * form.size - 1
+    infinite = {"infinity": end - 1, "-infinity": -end}
+    words = {value: word for word, value in infinite.items()}
+
+    def pack(text: str) -> bytes:
+        return form.pack(infinite.get(text) or (datetime.fromisoformat(text.removesuffix(suffix)) - _EPOCH) // unit)
+
+    def unpack(data: bytes) -> str:
+        (count,) = form.unpack(data)
+        return words.get(count) or f"{_EPOCH + count * unit}{suffix}"
+
+    return Codec(pack, unpack)
+
+
+def _micros(hours: str, minutes: str, seconds: str) -> int:
+    return (int(hours) * 60 + int(minutes)) * 60_000_000 + int(Decimal(seconds) * 1_000_000)
+
+
+def _unpack_time(data: bytes) -> str:
+    since = struct.unpack(">q", data)[0] * _MICROSECOND
+    if not timedelta() <= since <= _DAY:
+        raise ValueError("the time is out of range")
+    return "24:00:00" if since == _DAY else str((_EPOCH + since).time())
+
+
+def _pack_zoned_time(text: str) -> bytes:
+    clock = re.split("[+-]", text)[0]
+    offset = time.fromisoformat(f"00:00{text[len(clock) :]}").utcoffset() or timedelta()
+    return struct.pack(">qi", _micros(*clock.split(":")), -int(offset.total_seconds()))
+
+
+def _unpack_zoned_time(data: bytes) -> str:
+    (west,) = struct.unpack(">i", data[8:])
+    return f"{_unpack_time(data[:8])}{'-' if west > 0 else '+'}{timedelta(seconds=abs(west))}"
+
+
+def _pack_interval(text: str) -> bytes:
+    if text in _INFINITE_INTERVALS:
+        return struct.pack(">qii", *_INFINITE_INTERVALS[text])
+    years, months, days, sign, *clock = _INTERVAL.match(text).groups("0")
+    return struct.pack(">qii", _micros(*clock) * (-1 if sign == "-" else 1), int(days), int(years) * 12 + int(months))
+
+
+def _unpack_interval(data: bytes) -> str:
+    micros, days, months = fields = struct.unpack(">qii", data)
+    finite = f"{months} months {days} days {micros} microseconds"
+    return next((word for word, each in _INFINITE_INTERVALS.items() if each == fields), finite)
+
+
+def _pack_numeric(text: str) -> bytes:
+    """The digits have the base 10,000, and `weight` is the power of the first one."""
+    if text in _SPECIAL_NUMERICS:
+        return struct.pack(">HhHH", 0, 0, _SPECIAL_NUMERICS[text], 0)
+    whole, _, fraction = text.removeprefix("-").partition(".")
+    figures = "0" * (-len(whole) % 4) + whole + fraction + "0" * (-len(fraction) % 4)
+    digits = [int(figures[at : at + 4]) for at in range(0, len(figures), 4)]
+    used = [at for at, digit in enumerate(digits) if digit]
+    digits, weight = (digits[used[0] : used[-1] + 1], (len(whole) - 1) // 4 - used[0]) if used else ([], 0)
+    return struct.pack(f">HhHH{len(digits)}H", len(digits), weight, 0x4000 * (text[0] == "-"), len(fraction), *digits)
+
+
+def _unpack_numeric(data: bytes) -> str:
+    """The text has an exponent, so that a few bytes cannot grow to a hundred thousand zeros."""
+    count, weight, sign, scale = struct.unpack(">HhHH", data[:8])
+    digits = struct.unpack(f">{count}H", data[8:])
+    if special := next((word for word, each in _SPECIAL_NUMERICS.items() if each == sign), ""):
+        return special
+    if sign not in (0, 0x4000) or max(digits, default=0) > 9999:
+        raise ValueError("the sign or a digit is invalid")
+    figures, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
+    if scale or exponent < 0:  # the last figure must be the last one that is shown
+        if (zeros := exponent + scale) > _MOST_ZEROS:
+            raise ValueError("the scale is too large")
+        figures, exponent = figures + "0" * zeros if zeros >= 0 else figures[:zeros], -scale
+    return f"{'-' if sign else ''}{figures or 0}e{exponent}"
+
+
+def _pack_address(is_network: bool, text: str) -> bytes:
+    found = ipaddress.ip_interface(text)
+    return (
+        bytes([2 if found.version == 4 else 3, found.network.prefixlen, is_network, len(found.packed)]) + found.packed
+    )
+
+
+def _unpack_jsonb(data: bytes) -> str:
+    if data[:1] != b"\1":
+        raise ValueError("the version of the format is unknown")
+    return messages.decoded(data[1:])
+
+
+def _quoted(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def _pack_range(element: Codec, text: str) -> bytes:
+    if text == "empty":
+        return bytes([_EMPTY])
+    lower, upper = (each.strip('"') for each in text[1:-1].split(","))
+    flags = _HAS_LOWER * (text[0] == "[") | _HAS_UPPER * (text[-1] == "]") | _NO_LOWER * (not lower)
+    return bytes([flags | _NO_UPPER * (not upper)]) + messages.cells([element.pack(x) for x in (lower, upper) if x])
+
+
+def _unpack_range(element: Codec, data: bytes) -> str:
+    fields = Fields(data, MALFORMED)
+    flags = fields.take(1)[0]
+    if flags & _EMPTY:
+        return "empty"
+    bounds = ["" if flags & no else _quoted(element.unpack(fields.cell() or b"")) for no in (_NO_LOWER, _NO_UPPER)]
+    fields.end()
+    return f"{'[' if flags & _HAS_LOWER else '('}{','.join(bounds)}{']' if flags & _HAS_UPPER else ')'}"
+
+
+def _pack_array(oid: int, element: Codec, text: str) -> bytes:
+    start, values, depth = text.index("{"), list[bytes | None](), 0
+    counts = [0] * (_MOST_DIMENSIONS + 2)  # of the lists or values that begin at each depth
+    for token in _ARRAY_TOKEN.findall(text, start):
+        counts[depth] += token != "}"
+        depth += (token == "{") - (token == "}")
+        if token[0] == '"':
+            values.append(element.pack(_ESCAPED.sub(r"\1", token[1:-1])))
+        elif token not in ("{", "}"):
+            values.append(None if token == "NULL" else element.pack(token))
+    sizes = [counts[at + 1] // counts[at] for at in range(_MOST_DIMENSIONS) if counts[at + 1]]
+    firsts = [int(each) for each in re.findall(r"\[(-?\d+)", text[:start])] or [1] * len(sizes)
+    shape = b"".join([struct.pack(">ii", *each) for each in zip(sizes, firsts, strict=True)])
+    return struct.pack(">iiI", len(sizes), None in values, oid) + shape + messages.cells(values)
+
+
+def _unpack_array(oid: int, element: Codec, data: bytes) -> str:
+    fields = Fields(data, MALFORMED)
+    dimensions, _, given = fields.integer(), fields.integer(), fields.integer()
+    if not 0 <= dimensions <= _MOST_DIMENSIONS or given != oid:
+        raise ValueError("the dimensions or the type of the elements are wrong")
+    shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
+
+    def read(depth: int) -> str:
+        if depth < dimensions:
+            return "{" + ",".join([read(depth + 1) for _ in range(shape[depth][0])]) + "}"
+        cell = fields.cell()
+        return "NULL" if cell is None else _quoted(element.unpack(cell))
+
+    text = read(0) if shape and min(shape)[0] > 0 else "{}"
+    fields.end()
+    if text == "{}" or all(first == 1 for _, first in shape):
+        return text
+    return "".join([f"[{first}:{first + size - 1}]" for size, first in shape]) + f"={text}"
+
+
+_CODECS = {
+    **dict.fromkeys((18, 19, 25, 114, 142, 1042, 1043, types.VOID), Codec(str.encode, messages.decoded)),
+    16: Codec(lambda text: bytes([text == "t"]), lambda data: "t" if struct.unpack("?", data)[0] else "f"),
+    17: Codec(lambda text: bytes.fromhex(text[2:]), lambda data: f"\\x{data.hex()}"),
+    20: _number("q", int),
+    21: _number("h", int),
+    23: _number("i", int),
+    **dict.fromkeys((26, 28), _number("I", int)),
+    **{
+        oid: Codec(partial(_pack_address, oid == 650), lambda data: f"{ipaddress.ip_address(data[4:])}/{data[1]}")
+        for oid in (650, 869)
+    },
+    700: _number("f", float),
+    701: _number("d", float),
+    829: Codec(lambda text: bytes.fromhex(text.replace(":", "")), lambda data: data.hex(":")),
+    1082: _moment("i", _DAY),
+    1083: Codec(lambda text: struct.pack(">q", _micros(*text.split(":"))), _unpack_time),
+    1114: _moment("q", _MICROSECOND),
+    1184: _moment("q", _MICROSECOND, "+00"),
+    1186: Codec(_pack_interval, _unpack_interval),
+    1266: Codec(_pack_zoned_time, _unpack_zoned_time),
+    1700: Codec(_pack_numeric, _unpack_numeric),
+    2950: Codec(lambda text: UUID(text).bytes, lambda data: str(UUID(bytes=data))),
+    3802: Codec(lambda text: b"\1" + text.encode(), _unpack_jsonb),
+}
+
+
+@cache
+def _codec(oid: int) -> Codec:
+    if oid in _RANGES:
+        element = _codec(_RANGES[oid])
+        return Codec(partial(_pack_range, element), partial(_unpack_range, element))
+    if oid in types.ELEMENTS:
+        arguments = types.ELEMENTS[oid], _codec(types.ELEMENTS[oid])
+        return Codec(partial(_pack_array, *arguments), partial(_unpack_array, *arguments))
+    if oid not in _CODECS:
+        raise NotSupported(f"the binary format of the type {types.NAMES.get(oid, oid)}: cast the value to text")
+    return _CODECS[oid]
+
+
+def packer(oid: int) -> Callable[[str], bytes]:
+    """Returns the function that converts PostgreSQL's text of a value. Both raise BadRequest."""
+    pack = _codec(oid).pack
+
+    def packed(text: str) -> bytes:
+        try:
+            return pack(text)
+        except ValueError:
+            raise NotSupported(f"the binary format of the value {text!r:.60}: cast it to text") from None
+
+    return packed
+
+
+def unpacked(oid: int, data: bytes) -> str:
+    """Returns a text that PostgreSQL reads as this value. Raises BadRequest."""
+    try:
+        return _codec(oid).unpack(data)
+    except (ValueError, IndexError, OverflowError, struct.error) as error:
+        raise refusal(MALFORMED, f"incorrect binary data format for the type {oid}: {error}") from None

@@ -1,0 +1,150 @@
+"""Splits a client's bytes into messages, and buffers the answers.
+
+*Invariant*: a connection buffers little more than the one message that is wanted from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from typing import Any
+
+from txstore.pgwire.errors import Fatal
+
+READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
+TURN_S = 0.005  # a connection with many waiting messages lets the others run after this time
+
+
+class Closed(Exception):
+    """The client has gone."""
+
+
+class Channel(asyncio.Protocol):
+    """Calls `on_opened` with itself, and later `on_closed`. Reading and flushing raise Closed."""
+
+    def __init__(self, on_opened: Callable[[Channel], None]) -> None:
+        self.on_closed: Callable[[], None] = lambda: None
+        self.is_closed = self.is_encrypted = False
+        self.address = ""
+        self._on_opened = on_opened
+        self._loop = asyncio.get_running_loop()
+        self._received = bytearray()
+        self._unsent: list[bytes] = []
+        self._unsent_bytes = self._wanted = 0
+        self._is_full = self._is_paused = False
+        self._waiter: asyncio.Future[None] | None = None
+        self._turn_ends = 0.0
+
+    # -- reading
+
+    async def startup(self, most_bytes: int) -> bytes:
+        """Returns the body of a message that has no type."""
+        return await self._body(0, most_bytes)
+
+    async def message(self, most_bytes: int) -> tuple[bytes, bytes]:
+        """Returns the type and the body of the next message."""
+        kind = await self.next_type()
+        if self._loop.time() > self._turn_ends:
+            await asyncio.sleep(0)
+            self._turn_ends = self._loop.time() + TURN_S
+        return kind, await self._body(1, most_bytes)
+
+    async def next_type(self) -> bytes:
+        """Returns the type of the next message, and leaves the message unread."""
+        await self._fill(1)
+        return bytes(self._received[:1])
+
+    async def _body(self, start: int, most_bytes: int) -> bytes:
+        await self._fill(start + 4)
+        length = int.from_bytes(self._received[start : start + 4], "big")
+        if not 4 <= length <= most_bytes:
+            raise Fatal(f"invalid message length {length}: at most {most_bytes} bytes are allowed")
+        await self._fill(start + length)
+        body = bytes(memoryview(self._received)[start + 4 : start + length])
+        del self._received[: start + length]
+        return body
+
+    async def _fill(self, count: int) -> None:
+        self._wanted = count
+        while len(self._received) < count:
+            if self._is_paused and not self.is_closed:
+                self._is_paused = False
+                self._transport.resume_reading()
+            await self._wait()
+
+    async def _wait(self) -> None:
+        if self.is_closed:
+            raise Closed
+        self._waiter = self._loop.create_future()
+        await self._waiter
+        self._turn_ends = self._loop.time() + TURN_S
+
+    # -- writing
+
+    def send(self, message: bytes) -> None:
+        self._unsent.append(message)
+        self._unsent_bytes += len(message)
+
+    async def flush_if_long(self) -> None:
+        if self._unsent_bytes > WRITE_AT_BYTES:
+            await self.flush()
+            await asyncio.sleep(0)
+
+    async def flush(self) -> None:
+        if self.is_closed:
+            raise Closed
+        self._write()
+        while self._is_full:
+            await self._wait()
+
+    def _write(self) -> None:
+        self._transport.write(b"".join(self._unsent))
+        self._unsent, self._unsent_bytes = [], 0
+
+    def close(self) -> None:
+        """Sends what the kernel takes at once, and drops the rest."""
+        if not self.is_closed:
+            self._write()
+            self._transport.abort()
+
+    async def encrypt(self, context: ssl.SSLContext) -> None:
+        """Accepts a request for TLS. Bytes that came before the handshake could be those of a man in the middle."""
+        if self._received:
+            raise Fatal("received unencrypted data after the request for TLS")
+        self._transport.write(b"S")
+        try:
+            self._transport = await self._loop.start_tls(self._transport, self, context, server_side=True)
+        except OSError as error:
+            raise Closed from error
+        self.is_encrypted = True
+
+    # -- events of the loop
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self.address = (transport.get_extra_info("peername") or [""])[0]
+        self._on_opened(self)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if len(self._received) >= self._wanted + READ_AHEAD_BYTES and not self._is_paused:
+            self._is_paused = True
+            self._transport.pause_reading()
+        self._wake()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.is_closed = True
+        self._wake()
+        self.on_closed()
+
+    def pause_writing(self) -> None:
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        self._is_full = False
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)

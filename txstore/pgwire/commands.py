@@ -1,0 +1,198 @@
+"""Splits a client's text into commands, and finds out who runs each: the store, or the session itself."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple
+
+from nodes.errors import BadRequest, StoreError, TooLarge
+from nodes.tokens import Token, name, tokens_of
+from txstore.pgwire.errors import refusal
+
+READ, WRITE, DDL, OWN = "read", "write", "ddl", "own"
+MOST_CHARACTERS, MOST_PARAMETERS = 4_000_000, 32_000
+CACHED_CHARACTERS = 2_000
+
+_WRITES = frozenset(("insert", "update", "delete", "merge"))
+_DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
+_OWN = frozenset((
+    "abort", "analyze", "begin", "close", "commit", "copy", "deallocate", "declare", "discard", "end", "execute",
+    "fetch", "lock", "move", "prepare", "release", "reset", "rollback", "savepoint", "set", "show", "start",
+    "unlisten", "vacuum",
+))  # fmt: skip
+_SESSION_FUNCTIONS = frozenset((
+    "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
+    "session_user", "current_database",
+))  # fmt: skip
+_PARAMETER = re.compile(r"\$[0-9]{1,9}")
+_CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
+
+
+class Command(NamedTuple):
+    """Holds one statement, which begins at `start` in the client's text. `tag` names it in CommandComplete. `marks` are
+    its parameters. Only a statement that the session may run itself keeps its `tokens`."""
+
+    sql: str
+    start: int
+    kind: str
+    tag: str
+    marks: tuple[Token, ...] = ()
+    tokens: tuple[Token, ...] = ()
+    may_read_catalogs: bool = False
+    shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
+
+    @property
+    def count(self) -> int:
+        """Returns the number of its parameters."""
+        return max([int(mark.word[1:]) for mark in self.marks], default=0)
+
+    def with_casts(self, casts: Sequence[str]) -> Command:
+        """Gives the parameters these types. "" leaves a type to PostgreSQL."""
+        pieces, shifts, end, length = [], [], 0, 0
+        for mark in self.marks if self.kind != OWN else ():
+            number = int(mark.word[1:])
+            if 0 < number <= len(casts) and casts[number - 1]:
+                pieces += [self.sql[end : mark.start], f"({mark.word}::{casts[number - 1]})"]
+                end, length = mark.end, length + len(pieces[-2]) + len(pieces[-1])
+                shifts.append((length, len(pieces[-1]) - len(mark.word)))
+        return self._replace(sql="".join(pieces) + self.sql[end:], shifts=tuple(shifts)) if pieces else self
+
+    def located(self, error: StoreError) -> StoreError:
+        """Makes the position of an error refer to the client's text."""
+        if position := error.info.detail.get("position"):
+            position -= sum(length for end, length in self.shifts if end < position)
+            error.info.detail = {**error.info.detail, "position": self.start + position}
+        return error
+
+    def part(self, start: int, end: int) -> Command:
+        """Returns the query that lies between these tokens."""
+        if start >= end:
+            raise refusal("42601", "syntax error: the query is missing")
+        return _command(self.sql, self.tokens[start:end], self.start)
+
+
+def split(text: str) -> tuple[Command, ...]:
+    """Leaves out empty statements. Raises BadRequest or TooLarge."""
+    if len(text) > MOST_CHARACTERS:
+        raise TooLarge(f"a query has at most {MOST_CHARACTERS} characters: send many rows with COPY")
+    return _split(text) if len(text) > CACHED_CHARACTERS else _cached_split(text)
+
+
+def _split(text: str) -> tuple[Command, ...]:
+    tokens = tokens_of(text)
+    ends = [at for at, token in enumerate(tokens) if token.word == ";"]
+    parts = (tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True))
+    return tuple([_command(text, part, 0) for part in parts if part])
+
+
+_cached_split = lru_cache(maxsize=2_000)(_split)
+
+
+def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
+    start, words = tokens[0].start, [token.word for token in tokens]
+    sql, (kind, tag) = text[start : tokens[-1].end], _kind(words)
+    keeps = kind == OWN or (words[0] == "select" and not _SESSION_FUNCTIONS.isdisjoint(words[1:4]))
+    wanted = tokens if keeps else [each for each in tokens if each.word[0] == "$"]
+    own = tuple([Token(word, first - start, end - start) for word, first, end in wanted])
+    marks = tuple([each for each in own if _PARAMETER.fullmatch(each.word) and words[0] != "prepare"])
+    found = Command(sql, offset + start, kind, tag, marks, own if keeps else (), bool(_CATALOG.search(sql)))
+    if found.count > MOST_PARAMETERS:
+        raise refusal("42P02", f"there is no parameter ${found.count}")
+    return found
+
+
+def _kind(words: list[str]) -> tuple[str, str]:
+    first = words[0]
+    if words[:2] == ["set", "constraints"] or first == "explain":
+        return READ, "EXPLAIN" if first == "explain" else "SET CONSTRAINTS"
+    if first in _OWN:
+        return OWN, first.upper()
+    if first in _DDL:
+        noun = next((each for each in words[1:] if each not in ("or", "replace", "recursive", "unique")), "")
+        return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {noun:.20}".upper())
+    depth, verb, writes = 0, first, first in _WRITES
+    for before, word in pairwise(words) if first == "with" else ():
+        depth += (before == "(") - (before == ")")
+        writes = writes or (word in _WRITES and before in ("(", ")"))
+        if verb == "with" and depth == 0 and word in (*_WRITES, "select") and before not in ("with", ",", "recursive"):
+            verb, writes = word, writes or word in _WRITES
+    return WRITE if writes else READ, "INSERT 0" if verb == "insert" else verb.upper() if verb in _WRITES else "SELECT"
+
+
+class Words:
+    """Reads the tokens of a command that the session runs itself. Raises BadRequest for a syntax error."""
+
+    def __init__(self, command: Command, params: Sequence[str | None] = ()) -> None:
+        self.command, self.at, self._params = command, 0, params
+
+    def peek(self) -> str:
+        """Returns the next word, or "" at the end."""
+        return self.command.tokens[self.at].word if self.at < len(self.command.tokens) else ""
+
+    def next(self) -> str:
+        if not (word := self.peek()):
+            raise self.wrong()
+        self.at += 1
+        return word
+
+    def take(self, *phrases: str) -> str:
+        """Skips and returns the first of these phrases that comes next, or returns ""."""
+        for phrase in phrases:
+            words = phrase.split()
+            if [each.word for each in self.command.tokens[self.at : self.at + len(words)]] == words:
+                self.at += len(words)
+                return phrase
+        return ""
+
+    def expect(self, *phrases: str) -> str:
+        if not (phrase := self.take(*phrases)):
+            raise self.wrong()
+        return phrase
+
+    def end(self) -> None:
+        if self.peek():
+            raise self.wrong()
+
+    def name(self) -> str:
+        word = self.peek()
+        if not (word[:1].isidentifier() and "'" not in word) and not (len(word) > 2 and word[0] == '"' == word[-1]):
+            raise self.wrong()
+        return name(self.next())
+
+    def value(self) -> str | None:
+        """Returns the text of a string, a number, a name or a parameter, or None for NULL."""
+        word = self.peek()
+        if _PARAMETER.fullmatch(word) and 0 < int(word[1:]) <= len(self._params):
+            return self._params[int(self.next()[1:]) - 1]
+        if re.fullmatch(r"[eE]?'.*'", word, re.S):
+            text = self.next()[1 if word[0] == "'" else 2 : -1]
+            return re.sub(r"''|\\(.)", _unescaped, text) if word[0] != "'" else text.replace("''", "'")
+        if word in ("-", "+") or word[:1].isdigit():
+            number = self.take("-", "+") + self.next()
+            return f"{number}.{self.next()}" if self.take(".") else number
+        return None if self.take("null") else self.name()
+
+    def skip_parentheses(self) -> None:
+        """Skips to the end of the parentheses whose beginning was just read."""
+        depth = 1
+        while depth:
+            word = self.next()
+            depth += (word == "(") - (word == ")")
+
+    def text_since(self, at: int) -> str:
+        if at >= self.at:
+            raise self.wrong()
+        return self.command.sql[self.command.tokens[at].start : self.command.tokens[self.at - 1].end]
+
+    def wrong(self) -> BadRequest:
+        command, word = self.command, self.peek()
+        position = command.start + (command.tokens[self.at].start if word else len(command.sql)) + 1
+        where = f'at or near "{word:.80}"' if word else "at end of input"
+        return BadRequest(f"syntax error {where}", sqlstate="42601", detail={"position": position})
+
+
+def _unescaped(found: re.Match[str]) -> str:
+    return "'" if found[1] is None else {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f"}.get(found[1], found[1])

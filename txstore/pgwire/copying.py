@@ -1,0 +1,172 @@
+"""Runs COPY. Rows from the client become INSERTs of one transaction, and rows for the client come from a SELECT."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import NamedTuple
+
+import msgspec
+
+from nodes.errors import NotSupported, StoreError, TooLarge
+from txstore.pgwire import commands, messages, types
+from txstore.pgwire.channel import Channel
+from txstore.pgwire.commands import DDL, OWN, Command, Words
+from txstore.pgwire.copy_formats import MALFORMED, Format, Options, format_for
+from txstore.pgwire.errors import Fatal, refusal
+from txstore.pgwire.rows import Row
+from txstore.pgwire.transactions import Transactions
+
+BATCH_ROWS, BATCH_BYTES = 5_000, 512 << 10
+MOST_ROW_BYTES = 8 << 20
+
+_COLUMNS = """SELECT attname::text, quote_ident(attname), format_type(atttypid, -1), pg_basetype(atttypid)::oid
+FROM pg_attribute WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+ORDER BY attnum"""
+
+
+class Target(NamedTuple):
+    """Describes a column. Its `type` has no length, because a cast would cut a value that an INSERT refuses."""
+
+    name: str
+    sql: str
+    type: str
+    oid: str
+
+
+async def copy(words: Words, channel: Channel, transactions: Transactions) -> int:
+    """Returns the number of rows."""
+    start, query, table, names = words.at, None, "", list[str]()
+    if words.take("("):
+        words.skip_parentheses()
+        if (query := words.command.part(start + 1, words.at - 1)).kind in (OWN, DDL):
+            raise refusal("42601", "COPY needs a query in its parentheses")
+    else:
+        while words.name() and words.take("."):
+            pass
+        table = words.text_since(start)
+        while words.take(",") if names else words.take("("):
+            names.append(words.name())
+        if names:
+            words.expect(")")
+    direction = words.take("to stdout", "from stdin") if query is None else words.take("to stdout")
+    if not direction:
+        raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
+    options = _options(words)
+    if query is not None:
+        return await _copy_out(channel, transactions, query, options)
+    targets = await _targets(transactions, table, names)
+    if direction == "from stdin":
+        return await _copy_in(channel, transactions, table, targets, options)
+    query = _parsed(f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")
+    return await _copy_out(channel, transactions, query, options)
+
+
+def _parsed(sql: str) -> Command:
+    return commands.split(sql)[0]._replace(may_read_catalogs=False)
+
+
+def _options(words: Words) -> Options:
+    """Reads the options in parentheses, or in the old form without them."""
+    options, escape = Options(), None
+    words.take("with")
+    is_listed = words.take("(")
+    while words.peek() not in ("", ")"):
+        name = words.name()
+        words.take("as")
+        is_bare = words.peek() in (",", ")") if is_listed else name in ("csv", "binary", "header", "freeze")
+        value = "on" if is_bare else words.value() or ""
+        if name in ("csv", "binary") or (name == "format" and value.lower() in ("text", "csv", "binary")):
+            options.format = value.lower() if name == "format" else name
+        elif name in ("delimiter", "quote") and len(value.encode()) == 1 and value not in "\r\n\\":
+            setattr(options, name, value)
+        elif name == "null":
+            options.null = value
+        elif name == "header" and value.lower() in ("on", "true", "1", "off", "false", "0"):
+            options.has_header = value.lower() in ("on", "true", "1")
+        elif name == "escape":
+            escape = value
+        elif name != "freeze" and (name, value.lower().replace("-", "")) != ("encoding", "utf8"):
+            raise NotSupported(f"the option {name.upper()} {value!r:.40} of COPY")
+        words.take(",")
+    if is_listed:
+        words.expect(")")
+    words.end()
+    if escape not in (None, options.quote) or options.quote == (options.delimiter or ","):
+        raise NotSupported("COPY with an ESCAPE that differs from QUOTE, or with a QUOTE that is the delimiter")
+    return options
+
+
+async def _targets(transactions: Transactions, table: str, names: list[str]) -> list[Target]:
+    rows = await transactions.run(commands.split(_COLUMNS)[0], [table], is_alone=True)
+    known = {row[0]: Target(*row) async for batch in rows.batches() for row in batch}
+    if unknown := [name for name in names if name not in known]:
+        raise refusal("42703", f'column "{unknown[0]}" of relation "{table}" does not exist, or is generated')
+    return [known[name] for name in names or known]
+
+
+async def _copy_out(channel: Channel, transactions: Transactions, query: Command, options: Options) -> int:
+    rows, count = await transactions.run(query, [], is_alone=query.kind == commands.READ), 0
+    if rows.columns is None:
+        raise NotSupported("COPY of a statement without RETURNING")
+    format = format_for(options, [types.oid_of(each.type) for each in rows.columns])
+    channel.send(messages.copy_begins(b"H", options.format == "binary", len(rows.columns)))
+    if options.has_header and options.format != "binary":
+        channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
+    start = format.start  # drivers expect it in one message with the first row
+    async for batch in rows.batches():
+        for row in batch:
+            channel.send(messages.framed(b"d", start + format.write(row)))
+            start, count = b"", count + 1
+        await channel.flush_if_long()
+    channel.send((messages.framed(b"d", start + format.finish) if format.finish else b"") + messages.COPY_DONE)
+    return count
+
+
+async def _copy_in(
+    channel: Channel, transactions: Transactions, table: str, targets: list[Target], options: Options
+) -> int:
+    names = f"({', '.join(each.sql for each in targets)})" if targets else ""
+    values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
+    source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
+    insert = _parsed(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {source}")
+    transactions.refuse_if_read_only(insert)
+    oids = [int(each.oid) if types.cast_to(int(each.oid)) else types.TEXT for each in targets]
+    format, count = format_for(options, oids), 0
+    channel.send(messages.copy_begins(b"G", options.format == "binary", len(targets)))
+    await channel.flush()
+    async for batch in _batches(channel, format):
+        for line, row in enumerate(batch, count + 1):
+            if len(row) != len(targets) and (targets or row != [""]):
+                words = "extra data after last expected column" if len(row) > len(targets) else "missing data"
+                raise _at(refusal(MALFORMED, words), f"COPY {table}, row {line}")
+        try:
+            await transactions.run(insert, [msgspec.json.encode(batch).decode()], is_alone=False)
+        except StoreError as error:
+            raise _at(error, f"COPY {table}, in rows {count + 1} to {count + len(batch)}") from None
+        count += len(batch)
+    return count
+
+
+def _at(error: StoreError, where: str) -> StoreError:
+    error.info.detail = {name: value for name, value in error.info.detail.items() if name != "position"}
+    error.info.detail["where"] = where
+    return error
+
+
+async def _batches(channel: Channel, format: Format) -> AsyncIterator[list[Row]]:
+    data, wanted, kind = bytearray(), BATCH_BYTES, b""
+    while kind != b"c":
+        kind, body = await channel.message(2 * MOST_ROW_BYTES)
+        if kind == b"f":
+            raise refusal("57014", f"COPY from stdin failed: {messages.Fields(body).string():.200}")
+        if kind not in (b"d", b"c", b"H", b"S"):
+            raise Fatal(f"unexpected message type {kind[0]} during COPY from stdin")
+        data += body if kind == b"d" else b""
+        if len(data) >= wanted or kind == b"c":
+            rows = await asyncio.to_thread(format.read, data, kind == b"c")
+            if len(data) > MOST_ROW_BYTES:
+                raise TooLarge(f"a row of COPY has at most {MOST_ROW_BYTES} bytes")
+            wanted = len(data) + BATCH_BYTES
+            for at in range(0, len(rows), BATCH_ROWS):
+                yield rows[at : at + BATCH_ROWS]

@@ -1,0 +1,84 @@
+"""Answers a SELECT that only calls functions about the session, because the nodes know nothing of it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from nodes.errors import BadRequest
+from nodes.requests import Column, Result
+from txstore.pgwire.commands import OWN, Command, Words
+from txstore.pgwire.rows import Rows
+from txstore.pgwire.startup import DATABASE
+from txstore.pgwire.transactions import Params
+
+if TYPE_CHECKING:
+    from txstore.pgwire.session import Session
+
+# These are the numbers of arguments, and the type of the result.
+_FUNCTIONS = {
+    "current_setting": ((1, 2), "TEXT"), "set_config": ((3,), "TEXT"), "txstore.fate": ((1,), "TEXT"),
+    "txstore.fence": ((1,), "TEXT"), "pg_backend_pid": ((0,), "INT"), "pg_advisory_unlock_all": ((0,), "VOID"),
+    "current_user": ((0,), "NAME"), "session_user": ((0,), "NAME"), "current_database": ((0,), "NAME"),
+}  # fmt: skip
+_PG_DUMP = "from pg_settings where name = 'restrict_nonsystem_relation_kind'"  # it sets that, if it exists
+
+
+class Call(NamedTuple):
+    function: str
+    arguments: list[str | None]
+    column: Column
+
+
+def calls_in(command: Command, params: Params) -> list[Call]:
+    """Returns [] if the store must run the statement."""
+    if command.kind != OWN and command.tokens:
+        with suppress(BadRequest):
+            words = Words(command, params)
+            words.expect("select")
+            calls = [_call(words)]
+            while words.take(","):
+                calls.append(_call(words))
+            if words.take(_PG_DUMP) and calls[0].arguments[:1] == ["name"]:
+                calls[0].arguments[0] = "restrict_nonsystem_relation_kind"
+            words.end()
+            return calls
+    return []
+
+
+def _call(words: Words) -> Call:
+    words.take("pg_catalog .")
+    schema, name, arguments = "txstore." if words.take("txstore .") else "", words.name(), list[str | None]()
+    if not name.endswith("_user"):
+        words.expect("(")
+        while not words.take(")"):
+            if arguments:
+                words.expect(",")
+            arguments.append(words.value())
+            words.take(":: text", ":: varchar")
+    counts, type = _FUNCTIONS.get(schema + name, ((), ""))
+    if len(arguments) not in counts:
+        raise words.wrong()
+    return Call(schema + name, arguments, Column(words.name() if words.take("as") else name, type))
+
+
+async def answer(session: Session, calls: list[Call]) -> Rows:
+    values = [await _value(session, each.function, each.arguments) for each in calls]
+    return Rows("SELECT", Result([each.column for each in calls], [values]), is_counted=True)
+
+
+async def _value(session: Session, function: str, arguments: list[str | None]) -> str | None:
+    match function, arguments:
+        case "set_config", [str(name), value, is_local]:
+            session.set(name.lower(), value, is_local in ("true", "t"))
+            return session.settings[name.lower()]
+        case "current_setting", [str(name), *missing_ok]:
+            return await session.show(name.lower(), may_miss=missing_ok in (["true"], ["t"]))
+        case "txstore.fate", [str(id)]:
+            return (await session.transactions.client().fate(id)).state
+        case "txstore.fence", [str(id)]:
+            session.transactions.require_writer()
+            return (await session.transactions.client().fence(id)).state
+    name = session.user.account.name
+    facts = {"current_user": name, "session_user": name, "current_database": DATABASE, "pg_advisory_unlock_all": ""}
+    return str(session.number) if function == "pg_backend_pid" else facts.get(function)

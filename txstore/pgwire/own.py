@@ -1,0 +1,320 @@
+"""Runs the commands that concern only the session: transactions, settings, prepared statements and cursors."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from nodes.errors import NotSupported
+from nodes.requests import Column
+from txstore.pgwire import commands, copying, types
+from txstore.pgwire import settings as names
+from txstore.pgwire.commands import DDL, OWN, Command, Words
+from txstore.pgwire.errors import refusal
+from txstore.pgwire.portals import Portal, Prepared
+from txstore.pgwire.rows import Rows
+
+if TYPE_CHECKING:
+    from txstore.pgwire.session import Session
+
+MOST_FETCHED_ROWS = 2**31
+
+ENDS = ("commit", "end", "rollback", "abort")
+_LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
+_PHRASES = {
+    "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
+    "session authorization": "session_authorization", "schema": "search_path",
+}  # fmt: skip
+
+
+async def run(session: Session, portal: Portal, command: Command) -> Rows:
+    words = Words(command, portal.params)
+    return await _COMMANDS[words.next()](session, words, portal)
+
+
+async def describe(session: Session, words: Words, statement: Prepared) -> tuple[list[Column] | None, list[str]]:
+    """Returns the command's columns, and the types of its parameters."""
+    match words.next():
+        case "show":
+            return [Column(_title(_setting_name(words)), "TEXT")], []
+        case "fetch":
+            return _fetched(session, words)[0].columns, []
+        case "execute":
+            target = session.statement(words.name())
+            await session.describe(target)
+            return target.columns, []
+        case "declare":
+            query = _declaration(words)[2].with_casts([types.cast_to(each) for each in statement.oids])
+            return None, (await session.transactions.describe(query)).description.parameters
+    return None, []
+
+
+# -- transactions
+
+
+async def _begin(session: Session, words: Words, _: Portal) -> Rows:
+    words.take("work", "transaction")
+    is_read_only, block = _access_mode(words), session.transactions.enter()
+    if block.is_explicit:
+        session.transactions.warn("WARNING", "25001", "there is already a transaction in progress")
+    block.is_explicit = True
+    if is_read_only is not None:
+        session.transactions.set_read_only(is_read_only)
+    return Rows("BEGIN" if words.command.tag == "BEGIN" else "START TRANSACTION")
+
+
+async def _end(session: Session, words: Words, _: Portal) -> Rows:
+    commits = words.command.tag in ("COMMIT", "END")
+    if words.take("prepared"):
+        raise _no_prepared_transactions()
+    words.take("work", "transaction")
+    if not commits and words.take("to savepoint", "to"):
+        name = words.name()
+        words.end()
+        await session.transactions.roll_back_to(name)
+        return Rows("ROLLBACK")
+    chains, block = words.take("and chain", "and no chain") == "and chain", session.transactions.enter()
+    words.end()
+    if not block.is_explicit:
+        session.transactions.warn("WARNING", "25P01", "there is no transaction in progress")
+    is_committed = await session.end_block(commits)
+    if chains and block.is_explicit:
+        session.transactions.enter().is_explicit = True
+        session.transactions.set_read_only(block.is_read_only)
+    return Rows("COMMIT" if is_committed else "ROLLBACK")
+
+
+async def _savepoint(session: Session, words: Words, _: Portal) -> Rows:
+    session.transactions.save(_last_name(words))
+    return Rows("SAVEPOINT")
+
+
+async def _release(session: Session, words: Words, _: Portal) -> Rows:
+    words.take("savepoint")
+    session.transactions.release(_last_name(words))
+    return Rows("RELEASE")
+
+
+async def _lock(session: Session, words: Words, _: Portal) -> Rows:
+    """pg_dump asks for the weakest lock, which a snapshot does not need."""
+    while not words.take("in access share mode"):
+        if not words.peek():
+            raise NotSupported("LOCK TABLE: every transaction is serializable, and FOR UPDATE locks rows")
+        words.next()
+    return Rows("LOCK TABLE")
+
+
+# -- settings
+
+
+async def _set(session: Session, words: Words, _: Portal) -> Rows:
+    if words.take("session characteristics as transaction"):
+        if (is_read_only := _access_mode(words)) is not None:
+            session.set(names.READ_ONLY, str(is_read_only), is_local=False)
+        return Rows("SET")
+    is_local = words.take("local", "session") == "local"
+    if words.take("transaction"):
+        if (is_read_only := _access_mode(words)) is not None:
+            session.transactions.set_read_only(is_read_only)
+        return Rows("SET")
+    name, values = _setting_name(words), list[str]()
+    words.take("to", "=")
+    if not words.take("default", "local"):
+        while not values or words.take(","):
+            values.append(words.value() or "")
+    words.end()
+    session.set(name, ", ".join(values) if values else None, is_local)
+    return Rows("SET")
+
+
+async def _reset(session: Session, words: Words, _: Portal) -> Rows:
+    name = _setting_name(words)
+    words.end()
+    session.transactions.enter()
+    if name == "all":
+        session.settings.restore(({}, {}))
+    elif name not in ("role", "session_authorization"):  # these never change
+        session.set(name, None, is_local=False)
+    return Rows("RESET")
+
+
+async def _show(session: Session, words: Words, _: Portal) -> Rows:
+    name = _setting_name(words)
+    words.end()
+    return Rows.of_texts("SHOW", [_title(name)], [await session.show(name)])
+
+
+async def _discard(session: Session, words: Words, _: Portal) -> Rows:
+    what = words.expect("all", "plans", "sequences", "temp", "temporary")
+    if what == "all":
+        if session.transactions.has_begun:
+            raise refusal("25001", "DISCARD ALL cannot run inside a transaction block")
+        session.settings.restore(({}, {}))
+        session.statements.clear()
+        session.portals.clear()
+    return Rows(f"DISCARD {what.upper()}")
+
+
+async def _nothing(session: Session, words: Words, _: Portal) -> Rows:
+    """The store needs no maintenance, and nobody listens."""
+    return Rows(words.command.tag)
+
+
+# -- prepared statements and cursors
+
+
+async def _prepare(session: Session, words: Words, _: Portal) -> Rows:
+    if words.take("transaction"):
+        raise _no_prepared_transactions()
+    name, casts = words.name(), list[str]()
+    while words.take(",") if casts else words.take("("):
+        start = words.at
+        while words.peek() not in (",", ")"):
+            if words.next() == "(":
+                words.skip_parentheses()
+        casts.append(words.text_since(start))
+    words.expect(") as" if casts else "as")
+    if session.statements.get(name) is not None:
+        raise refusal("42P05", f'prepared statement "{name}" already exists')
+    query = _query(words).with_casts(casts)
+    statement = Prepared(query, [0] * max(query.count, len(casts)))
+    await session.describe(statement)
+    session.statements.put(name, statement, statement.size)
+    return Rows("PREPARE")
+
+
+async def _execute(session: Session, words: Words, _: Portal) -> Rows:
+    statement, params = session.statement(name := words.name()), list[str | None]()
+    while words.take(",") if params else words.take("("):
+        params.append(words.value())
+    if (params and not words.take(")")) or words.peek():
+        raise NotSupported("an argument of EXECUTE that is not a plain constant")
+    if len(params) != len(statement.oids) or statement.command is None or statement.command.kind == OWN:
+        raise refusal("42601", f'wrong number of parameters for prepared statement "{name}"')
+    return await session.execute(Portal(statement, params), is_alone=False)
+
+
+async def _deallocate(session: Session, words: Words, _: Portal) -> Rows:
+    words.take("prepare")
+    if words.take("all"):
+        session.statements.clear()
+        return Rows("DEALLOCATE ALL")
+    session.statement(name := _last_name(words))
+    session.statements.drop(name)
+    return Rows("DEALLOCATE")
+
+
+async def _declare(session: Session, words: Words, declaring: Portal) -> Rows:
+    name, is_held, query = _declaration(words)
+    if not is_held and not session.transactions.enter().is_explicit:
+        raise refusal("25P01", "DECLARE CURSOR can only be used in transaction blocks")
+    if session.portals.get(name) is not None:
+        raise refusal("42P03", f'cursor "{name}" already exists')
+    casts = [types.cast_to(each) for each in declaring.statement.oids]
+    cursor = Portal(Prepared(query.with_casts(casts), []), declaring.params, is_held=is_held)
+    cursor.rows = await session.execute(cursor, is_alone=True)
+    await session.keep(name, cursor)
+    return Rows("DECLARE CURSOR")
+
+
+async def _fetch(session: Session, words: Words, _: Portal) -> Rows:
+    rows, count = _fetched(session, words)
+    if words.command.tag == "FETCH":
+        return rows.part(count)
+    return Rows(f"MOVE {sum([len(batch) async for batch in rows.batches(count)])}")
+
+
+def _fetched(session: Session, words: Words) -> tuple[Rows, int]:
+    """Returns the rows of the cursor that FETCH or MOVE names, and how many it wants."""
+    words.take("forward", "next")
+    if words.peek() in ("prior", "first", "last", "absolute", "relative", "backward", "-", "0"):
+        raise NotSupported("a cursor that moves in another direction than forward")
+    count = MOST_FETCHED_ROWS if words.take("all") else 1
+    if words.peek().isdecimal():
+        count = int(words.next()[:10])
+    words.take("from", "in")
+    name = _last_name(words)
+    if (cursor := session.portals.get(name)) is None or cursor.rows is None:
+        raise refusal("34000", f'cursor "{name}" does not exist')
+    return cursor.rows, count
+
+
+async def _close(session: Session, words: Words, _: Portal) -> Rows:
+    if words.take("all"):
+        session.portals.clear()
+        return Rows("CLOSE CURSOR ALL")
+    if session.portals.get(name := _last_name(words)) is None:
+        raise refusal("34000", f'cursor "{name}" does not exist')
+    session.portals.drop(name)
+    return Rows("CLOSE CURSOR")
+
+
+async def _copy(session: Session, words: Words, _: Portal) -> Rows:
+    return Rows(f"COPY {await copying.copy(words, session.channel, session.transactions)}")
+
+
+_COMMANDS: dict[str, Callable[[Session, Words, Portal], Awaitable[Rows]]] = {
+    **dict.fromkeys(("begin", "start"), _begin),
+    **dict.fromkeys(ENDS, _end),
+    **dict.fromkeys(("fetch", "move"), _fetch),
+    **dict.fromkeys(("analyze", "vacuum", "unlisten"), _nothing),
+    "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
+    "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
+    "execute": _execute, "deallocate": _deallocate, "declare": _declare,
+    "close": _close, "copy": _copy,
+}  # fmt: skip
+
+
+def _last_name(words: Words) -> str:
+    name = words.name()
+    words.end()
+    return name
+
+
+def _setting_name(words: Words) -> str:
+    if phrase := words.take(*_PHRASES):
+        return _PHRASES[phrase]
+    name = words.name()
+    return (f"{name}.{words.name()}" if words.take(".") else name).lower()
+
+
+def _title(name: str) -> str:
+    return next((each for each in names.REPORTED if each.lower() == name), name)
+
+
+def _access_mode(words: Words) -> bool | None:
+    """Returns whether the modes of a transaction make it read-only, or None if they do not say."""
+    is_read_only = None
+    while words.peek():
+        if words.take("isolation level"):
+            words.expect(*_LEVELS)
+        elif mode := words.take("read only", "read write"):
+            is_read_only = mode == "read only"
+        else:
+            words.expect(",", "deferrable", "not deferrable")
+    return is_read_only
+
+
+def _declaration(words: Words) -> tuple[str, bool, Command]:
+    """Returns a cursor's name, whether it is held, and its query."""
+    name = words.name()
+    while not words.take("cursor"):
+        if words.peek() in ("scroll", "binary"):
+            raise NotSupported(f"a {words.peek().upper()} cursor")
+        words.expect("no scroll", "insensitive", "asensitive")
+    is_held = words.take("with hold", "without hold") == "with hold"
+    words.expect("for")
+    if (query := _query(words)).kind != commands.READ:
+        raise refusal("42P11", "a cursor must have a query that changes nothing")
+    return name, is_held, query
+
+
+def _query(words: Words) -> Command:
+    query = words.command.part(words.at, len(words.command.tokens))
+    if query.kind in (OWN, DDL):
+        raise words.wrong()
+    return query
+
+
+def _no_prepared_transactions() -> NotSupported:
+    return NotSupported("prepared transactions: distributed_atomic reaches the store through transactional.current()")

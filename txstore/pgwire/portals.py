@@ -1,0 +1,68 @@
+"""Defines prepared statements, and portals: statements with their parameters and their progress."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from nodes.requests import Column
+from txstore.pgwire import binary, messages, types
+from txstore.pgwire.commands import Command
+from txstore.pgwire.errors import refusal
+from txstore.pgwire.rows import Row, Rows
+
+TEXT, BINARY = 0, 1
+MARK_BYTES = 300  # the memory of a token
+
+
+@dataclass
+class Prepared:
+    """`command` is None for an empty text. `oids` are the types of the parameters, or 0 while one is unknown. Once the
+    statement `is_described`, the client relies on its `columns`."""
+
+    command: Command | None
+    oids: list[int]
+    is_described: bool = False
+    columns: list[Column] | None = None
+
+    @property
+    def size(self) -> int:
+        command = self.command
+        kept = 0 if command is None else len(command.sql) + MARK_BYTES * (len(command.marks) + len(command.tokens))
+        return kept + 40 * len(self.oids)
+
+
+@dataclass
+class Portal:
+    """`formats` is as in Bind. `rows` is None until the statement has run. A portal that `is_held` outlives its
+    transaction, once that has committed."""
+
+    statement: Prepared
+    params: list[str | None] = field(default_factory=list)
+    formats: list[int] = field(default_factory=list)
+    rows: Rows | None = None
+    is_held: bool = False
+    is_new: bool = True  # its transaction is still open
+
+    @property
+    def size(self) -> int:
+        given = sum([64 + len(each or "") for each in self.params])
+        return self.statement.size + given + (0 if self.rows is None else self.rows.size)
+
+
+def formats_for(given: Sequence[int], count: int) -> Sequence[int]:
+    """Bind gives no format for text, one for all values, or one for each."""
+    if len(given) not in (0, 1, count):
+        raise refusal("08P01", f"bind message has {len(given)} formats for {count} values")
+    if not {TEXT, BINARY}.issuperset(given):
+        raise refusal("22023", f"unsupported format code: {max(given)}")
+    return given if len(given) == count else [given[0] if given else TEXT] * count
+
+
+def encoder(columns: Sequence[Column], formats: Sequence[int]) -> Callable[[Row], messages.Cells]:
+    """Returns the function that converts a row to these formats."""
+    if BINARY not in formats:
+        return lambda row: [None if each is None else each.encode() for each in row]
+    pairs = zip(columns, formats, strict=True)
+    packers = [binary.packer(types.oid_of(each.type)) if format else str.encode for each, format in pairs]
+    return lambda row: [None if each is None else pack(each) for pack, each in zip(packers, row, strict=True)]

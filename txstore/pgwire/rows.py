@@ -1,0 +1,84 @@
+"""Holds the rows of a statement until the client has fetched them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from nodes.errors import TooLarge
+from nodes.requests import Column, Result
+
+Row = list[str | None]
+NextPage = Callable[[bytes], Awaitable[Result]]
+
+CELL_BYTES = 64  # the memory of a value besides its text
+MOST_LOADED_BYTES = 128 << 20
+ROWS_AT_ONCE = 500
+
+
+class Rows:
+    """`columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it `is_counted`, the
+    number of delivered rows belongs at its end. `next_page` reads the pages that follow the first `result`."""
+
+    def __init__(
+        self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
+    ) -> None:
+        self.columns: list[Column] | None = None if result is None else result.columns
+        self.tag, self.is_counted = tag, is_counted
+        self._rows, self._at = [] if result is None else result.rows, 0
+        self._cursor, self._next_page = b"" if result is None else result.next, next_page
+
+    @classmethod
+    def of_texts(cls, tag: str, names: list[str], values: Row) -> Rows:
+        return cls(tag, Result([Column(name, "TEXT") for name in names], [values]))
+
+    @property
+    def is_over(self) -> bool:
+        return self._at >= len(self._rows) and not self._cursor
+
+    @property
+    def size(self) -> int:
+        """Estimates the memory of the rows that it holds, in bytes."""
+        return _size(self._rows)
+
+    async def batches(self, most: int = 0) -> AsyncIterator[list[Row]]:
+        """Yields the next `most` rows, or all."""
+        left = most or float("inf")
+        while left and not self.is_over:
+            if self._at >= len(self._rows):
+                self._rows, self._at = await self._page(), 0
+            batch = self._rows[self._at : self._at + min(left, ROWS_AT_ONCE)]
+            self._at, left = self._at + len(batch), left - len(batch)
+            yield batch
+        if self.is_over:
+            self._rows, self._at = [], 0
+
+    def part(self, count: int) -> Rows:
+        """Returns the next `count` rows as the result of FETCH."""
+
+        async def next_page(_: bytes) -> Result:
+            nonlocal count
+            rows = [row async for batch in self.batches(min(count, ROWS_AT_ONCE)) for row in batch]
+            count -= len(rows)
+            return Result(rows=rows, next=b"more" if count and not self.is_over else b"")
+
+        return Rows("FETCH", Result(self.columns or [], next=b"more"), is_counted=True, next_page=next_page)
+
+    async def load(self) -> None:
+        """Reads all pages now, so that they do not show what the transaction changes later. Raises TooLarge."""
+        size = self.size
+        while self._cursor:
+            page = await self._page()
+            self._rows += page
+            if (size := size + _size(page)) > MOST_LOADED_BYTES:
+                words = f"a cursor of a transaction that takes locks has at most {MOST_LOADED_BYTES >> 20} MiB"
+                raise TooLarge(f"{words}: use BEGIN READ ONLY")
+
+    async def _page(self) -> list[Row]:
+        assert self._next_page is not None, "a result with a cursor has more pages"
+        page = await self._next_page(self._cursor)
+        self._cursor = page.next
+        return page.rows
+
+
+def _size(rows: list[Row]) -> int:
+    return sum([CELL_BYTES + len(each or "") for row in rows for each in row]) + CELL_BYTES * len(rows)

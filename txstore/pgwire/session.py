@@ -1,0 +1,126 @@
+"""Runs a session's commands: those of own.py and functions.py itself, and all others in the store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nodes.client.aio import Cluster
+from nodes.errors import NotSupported
+from nodes.requests import Column
+from txstore.pgwire import commands, functions, messages, own, types
+from txstore.pgwire import settings as names
+from txstore.pgwire.channel import Channel
+from txstore.pgwire.commands import DDL, OWN, Command, Words
+from txstore.pgwire.errors import refusal
+from txstore.pgwire.portals import Portal, Prepared
+from txstore.pgwire.rows import Rows
+from txstore.pgwire.settings import Settings
+from txstore.pgwire.transactions import Transactions
+from txstore.pgwire.users import Kept, User
+
+(_SETTING,) = commands.split("SELECT current_setting($1, true)")
+
+
+class Session:
+    """`number` is what clients take for the id of a server process. The methods raise StoreError."""
+
+    def __init__(self, user: User, number: int, channel: Channel, client: Callable[[], Cluster]) -> None:
+        self.user, self.number, self.channel = user, number, channel
+        self.settings = Settings(user.account.name)
+        self.transactions = Transactions(user, self.settings, client, lambda *it: channel.send(messages.notice(*it)))
+        self.statements, self.portals = Kept[Prepared](user), Kept[Portal](user)
+
+    async def close(self) -> None:
+        self.statements.clear()
+        self.portals.clear()
+        await self.transactions.roll_back()
+
+    async def execute(self, portal: Portal, is_alone: bool) -> Rows:
+        """Runs the portal's statement. `is_alone` is as in `Transactions.run`."""
+        statement, command = portal.statement, portal.statement.command
+        assert command is not None, "an empty statement does not run"
+        self.refuse_if_failed(command)
+        params = portal.params[: command.count] if len(portal.params) > len(command.marks) else portal.params
+        if command.kind == OWN:
+            rows = await own.run(self, portal, command)
+        elif calls := functions.calls_in(command, params):
+            rows = await functions.answer(self, calls)
+        else:
+            rows = await self.transactions.run(command, params, is_alone)
+        if statement.is_described and command.kind != OWN and _oids(rows.columns) != _oids(statement.columns):
+            raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
+        return rows
+
+    async def describe(self, statement: Prepared) -> None:
+        """Finds the columns of a statement, and the types of its parameters."""
+        command, inferred = statement.command, list[str]()
+        if command is None or command.kind == DDL:
+            statement.columns = None
+        elif command.kind == OWN:
+            statement.columns, inferred = await own.describe(self, Words(command), statement)
+        elif calls := functions.calls_in(command, [""] * command.count):
+            statement.columns = [each.column for each in calls]
+        else:
+            result = await self.transactions.describe(command)
+            statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
+            inferred = result.description.parameters
+        oids = [*map(types.oid_of, inferred), *[types.TEXT] * len(statement.oids)]
+        statement.oids = [given or found for given, found in zip(statement.oids, oids, strict=False)]
+        statement.is_described = True
+
+    def refuse_if_failed(self, command: Command) -> None:
+        block = self.transactions.block
+        if block is not None and block.is_failed and not (command.tokens and command.tokens[0].word in own.ENDS):
+            raise refusal("25P02", "current transaction is aborted, commands ignored until end of transaction block")
+
+    async def end_block(self, commits: bool) -> bool:
+        """Returns whether it has committed. Cursors end too, unless they are held."""
+        is_committed = False
+        try:
+            is_committed = await self.transactions.commit() if commits else bool(await self.transactions.roll_back())
+        finally:
+            for name, portal in self.portals:
+                if not portal.is_held or (portal.is_new and not is_committed):
+                    self.portals.drop(name)
+                portal.is_new = False
+        return is_committed
+
+    def statement(self, name: str) -> Prepared:
+        if (found := self.statements.get(name)) is None:
+            raise refusal("26000", f'prepared statement "{name:.80}" does not exist')
+        return found
+
+    def portal(self, name: str) -> Portal:
+        if (found := self.portals.get(name)) is None:
+            raise refusal("34000", f'portal "{name:.80}" does not exist')
+        return found
+
+    async def keep(self, name: str, portal: Portal) -> None:
+        """Keeps a portal whose rows the client will fetch later."""
+        block = self.transactions.block
+        if portal.rows is not None and block is not None and block.open is not None:
+            await portal.rows.load()
+        self.portals.put(name, portal, portal.size)
+
+    def set(self, name: str, value: str | None, is_local: bool) -> None:
+        self.transactions.enter()
+        if name == "transaction_read_only":
+            self.transactions.set_read_only(value in ("on", "true"))
+            return
+        self.settings.set(name, value, is_local)
+        if name in (names.AS_OF, names.STALENESS) and self.settings[name] not in ("", "0"):
+            self.transactions.reads_past_now()
+
+    async def show(self, name: str, may_miss: bool = False) -> str | None:
+        if name == "transaction_read_only":
+            return "on" if self.transactions.enter().is_read_only else "off"
+        if name in self.settings:
+            return self.settings[name]
+        (((value,),),) = [batch async for batch in (await self.transactions.run(_SETTING, [name], True)).batches()]
+        if value is None and not may_miss:
+            raise refusal("42704", f'unrecognized configuration parameter "{name:.80}"')
+        return value
+
+
+def _oids(columns: list[Column] | None) -> list[int]:
+    return [types.oid_of(each.type) for each in columns or ()]

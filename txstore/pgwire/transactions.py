@@ -1,0 +1,351 @@
+"""Runs a session's statements in the store, and keeps its transaction block. Start reading at `run`.
+
+| the session is                   | a statement is                                           |
+|----------------------------------|----------------------------------------------------------|
+| outside a block                  | a one-shot request, which the client retries             |
+| in a read-only block             | a one-shot read at the block's snapshot, without locks   |
+| in any other block               | part of an interactive transaction, which begins with it |
+
+DDL and queries of the system catalogs are always requests of their own.
+
+*Invariant*: no write is committed before the end of its block, unless `txstore.commit_before_ddl` allows it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from msgspec.structs import replace
+
+from nodes.client.aio import Cluster, Transaction
+from nodes.errors import BadRequest, Forbidden, ResultsLost, StoreError, TooLarge
+from nodes.requests import PAGE_ROWS, Page, Reply, Request, Result, Statement
+from txstore.pgwire import settings as names
+from txstore.pgwire.commands import DDL, READ, WRITE, Command
+from txstore.pgwire.errors import refusal
+from txstore.pgwire.interrupts import Interrupts
+from txstore.pgwire.rows import NextPage, Rows
+from txstore.pgwire.settings import Saved, Settings
+from txstore.pgwire.users import User
+
+MOST_SAVEPOINTS = 1_000
+ROLLBACK_S = 2.0  # after that, the node's idle timeout ends the transaction
+
+Params = Sequence[str | None]
+
+
+@dataclass
+class Savepoint:
+    """`number` names the node's savepoint. It is -1 until a statement needs that."""
+
+    name: str
+    settings: Saved
+    number: int = -1
+
+
+@dataclass
+class Block:
+    """Without BEGIN, a block holds the statements of one query, or those until the next Sync. `snapshot` is the
+    timestamp of a read-only block, once it has read. `loss` says why the store has ended the transaction."""
+
+    settings: Saved
+    is_read_only: bool
+    is_explicit: bool = False
+    is_failed: bool = False
+    has_written: bool = False
+    has_changed_schema: bool = False
+    snapshot: int = 0
+    open: Transaction | None = None
+    loss: StoreError | None = None
+    savepoints: list[Savepoint] = field(default_factory=list)
+
+
+class Transactions:
+    """`warn` sends a notice with a severity, a sqlstate and a message. The coroutines raise StoreError."""
+
+    def __init__(
+        self, user: User, settings: Settings, client: Callable[[], Cluster], warn: Callable[[str, str, str], None]
+    ) -> None:
+        self.block: Block | None = None
+        self.client, self.warn = client, warn
+        self.interrupts = Interrupts(client)
+        self._user, self._settings = user, settings
+        self._age = ""  # a transaction that has lost a conflict passes its priority on to the next
+
+    # -- statements
+
+    async def describe(self, command: Command) -> Result:
+        """Returns the result's columns and the `description`, without running the statement."""
+        request = Request([Statement(command.sql, is_described=True)], self._settings.timeout_ms, read_only=True)
+        return (await self._one_shot(request, [command])).results[0]
+
+    async def run(self, command: Command, params: Params, is_alone: bool) -> Rows:
+        """If it `is_alone`, no other statement follows before the end of a block that BEGIN did not open."""
+        statement, block = Statement(command.sql, list(params), as_text=True), self.block
+        if command.kind != READ:
+            self.refuse_if_read_only(command)
+        if command.kind == DDL:
+            await self._prepare_for_ddl(is_alone)
+            return (await self.run_together([command]))[0]
+        if command.may_read_catalogs and (await self.describe(command)).description.reads_catalogs:
+            statement.is_qualified = "public" not in self._settings["search_path"]
+            request = Request([statement], self._settings.timeout_ms, read_only=True)
+            return _rows(command, (await self._one_shot(request, [command], in_order=True)).results[0])
+        block = block if is_alone and not self.has_begun else self.enter()
+        if block is not None and not block.is_read_only and (self.has_begun or not is_alone):
+            block.has_written |= command.kind == WRITE
+            fetch = partial(self._within, block, command)
+        else:
+            fetch = partial(self._alone, block or Block(self._settings.saved(), self._is_read_only()), command)
+        return await _in_pages_if_large(command, statement, fetch)
+
+    async def run_together(self, commands: Sequence[Command]) -> list[Rows]:
+        """Runs statements without parameters as one request."""
+        self.refuse_if_read_only(commands[0])
+        request = Request([Statement(each.sql, as_text=True) for each in commands], self._settings.timeout_ms)
+        results = await self._write(request, commands)
+        return [_rows(command, result) for command, result in zip(commands, results, strict=True)]
+
+    @property
+    def has_begun(self) -> bool:
+        """Returns whether BEGIN or an earlier statement binds the next one to the block."""
+        block = self.block
+        return block is not None and bool(block.is_explicit or block.open or block.snapshot or block.loss)
+
+    async def _alone(self, block: Block, command: Command, statement: Statement) -> Result:
+        """A first read chooses the snapshot of the block, and of its own further pages."""
+        settings, is_read_only = self._settings, block.is_read_only or statement.page is not None
+        request = Request([statement], settings.timeout_ms, is_read_only or None)
+        if command.kind == WRITE:
+            return (await self._write(request, [command]))[0]
+        if block.snapshot or settings[names.AS_OF]:
+            request.as_of = str(block.snapshot or settings[names.AS_OF])
+        else:
+            request.max_staleness_ms = int(settings[names.STALENESS])
+        reply = await self._one_shot(request, [command])
+        block.snapshot = block.snapshot or (reply.ts if reply.shards and is_read_only else 0)
+        return _results(reply)[0]
+
+    async def _write(self, request: Request, commands: Sequence[Command]) -> list[Result]:
+        request.key = self._settings[names.KEY]
+        reply = await self._one_shot(request, commands)
+        self._settings.facts[names.LAST_TRANSACTION] = reply.id
+        if request.key:
+            self._settings.set(names.KEY, "")
+        if reply.repeated:
+            self.warn("NOTICE", "00000", "an earlier request under this idempotency key has committed these statements")
+        return [Result() for _ in commands] if commands[0].kind == DDL else _results(reply)
+
+    async def _one_shot(self, request: Request, commands: Sequence[Command], in_order: bool = False) -> Reply:
+        writes = not request.read_only and any(each.kind != READ for each in commands)
+
+        async def submit() -> Reply:
+            async with self._user.requests:
+                return await self.client().submit(request, in_order)
+
+        try:
+            return await (
+                self.interrupts.fenced_if_interrupted(submit) if writes else self.interrupts.interruptible(submit)
+            )
+        except StoreError as error:
+            raise commands[max(0, min(error.info.statement, len(commands) - 1))].located(error) from None
+
+    async def _within(self, block: Block, command: Command, statement: Statement) -> Result:
+        if self._settings[names.KEY] and command.kind == WRITE:
+            hint = "Send its statements in one query, without BEGIN."
+            raise refusal("0A000", f"{names.KEY} does not apply to an interactive transaction", hint)
+        try:
+            return (await self.interrupts.interruptible(lambda: self._step(block, statement)))[0]
+        except StoreError as error:
+            self._age = str(error.info.detail.get("age", self._age))
+            if error.info.sqlstate == "57014" and isinstance(error, BadRequest):  # the node is still running it
+                await self._end(block)
+                block.loss = refusal("40000", "the transaction was rolled back, because its statement was cancelled")
+            raise command.located(error) from None
+
+    async def _step(self, block: Block, statement: Statement) -> list[Result]:
+        if block.open is None:
+            block.open = await self._begin()
+        block.open.timeout = self._settings.timeout_ms / 1000
+        if waiting := [each for each in block.savepoints if each.number < 0]:
+            number = max(each.number for each in block.savepoints) + 1
+            await block.open.savepoint(str(number))
+            for each in waiting:
+                each.number = number
+        return await block.open.submit([statement])
+
+    async def _begin(self) -> Transaction:
+        age, self._age = self._age, ""
+        transaction = self.client().transaction(self._settings.timeout_ms / 1000, age)
+        try:
+            await transaction.begin()
+        except BadRequest:
+            if not age:
+                raise
+            return await self._begin()  # the age is too old
+        return transaction
+
+    def _is_read_only(self) -> bool:
+        settings = self._settings
+        reads_past = settings[names.AS_OF] or settings[names.STALENESS] != "0"
+        return bool(reads_past or settings[names.READ_ONLY] == "on" or not self._user.account.may_write)
+
+    def require_writer(self) -> None:
+        if not self._user.account.may_write:
+            raise Forbidden(f'the user "{self._user.account.name}" may not write: that requires the group writers')
+
+    def refuse_if_read_only(self, command: Command) -> None:
+        self.require_writer()
+        if self.block.is_read_only if self.block and self.has_begun else self._is_read_only():
+            raise refusal("25006", f"cannot execute {command.tag.removesuffix(' 0')} in a read-only transaction")
+
+    async def _prepare_for_ddl(self, is_alone: bool) -> None:
+        """A schema change is a transaction of its own, and would wait for the locks of the session's open one."""
+        block = self.block
+        if block is None or (is_alone and not self.has_begun):
+            return
+        if (block.has_written or block.savepoints) and self._settings[names.COMMITS_BEFORE_DDL] == "off":
+            hint = f"Commit first, or SET {names.COMMITS_BEFORE_DDL} = on."
+            raise refusal("25001", "a schema change cannot follow a write or a savepoint in its transaction", hint)
+        await self._commit(block)
+        if block.is_explicit and not block.has_changed_schema:
+            self.warn("NOTICE", "00000", "a schema change commits at once, and ROLLBACK does not undo it")
+        block.has_changed_schema, block.has_written = True, False
+        for each in block.savepoints:
+            each.number = -1
+
+    # -- blocks
+
+    def enter(self) -> Block:
+        """Returns the block, which it opens if necessary."""
+        if self.block is None:
+            self.block = Block(self._settings.saved(), self._is_read_only())
+        elif not self.has_begun:
+            self.block.is_read_only = self._is_read_only()
+        return self.block
+
+    def set_read_only(self, is_read_only: bool) -> None:
+        block = self.enter()
+        if block.is_read_only != is_read_only and (block.open or block.snapshot):
+            raise refusal("25001", "transaction read-write mode must be set before any query")
+        block.is_read_only = is_read_only or not self._user.account.may_write
+
+    def reads_past_now(self) -> None:
+        """Makes the block read-only, after a setting has chosen its snapshot."""
+        if self.block is not None and (self.block.open or self.block.snapshot):
+            raise refusal("25001", "the snapshot must be chosen before any query of the transaction")
+        if self.block is not None:
+            self.block.is_read_only = True
+
+    async def commit(self) -> bool:
+        """Ends the block. Returns False if it had failed, and was rolled back instead."""
+        block = self.enter()
+        if block.is_failed:
+            await self.roll_back()
+            return False
+        try:
+            await self._commit(block)
+        except StoreError:
+            self._settings.restore(block.settings)
+            raise
+        finally:
+            self.block = None
+            self._settings.end_transaction()
+        return True
+
+    async def _commit(self, block: Block) -> None:
+        if block.open is None:
+            return
+        try:
+            self._settings.facts[names.LAST_TRANSACTION] = (await block.open.commit()).id
+        except StoreError as error:
+            self._age = str(error.info.detail.get("age", ""))
+            await self._end(block)
+            block.loss = error
+            raise
+        block.open = None
+
+    async def roll_back(self) -> None:
+        block, self.block = self.block, None
+        if block is not None:
+            self._settings.restore(block.settings)
+            self._settings.end_transaction()
+            await self._end(block)
+            if block.has_changed_schema:
+                self.warn("WARNING", "01000", "the schema changes of this transaction were not undone")
+
+    async def _end(self, block: Block) -> None:
+        transaction, block.open = block.open, None
+        if transaction is not None:
+            transaction.timeout = ROLLBACK_S
+            with suppress(StoreError):
+                await transaction.rollback()
+
+    # -- savepoints
+
+    def save(self, name: str) -> None:
+        savepoints = self._explicit("SAVEPOINT").savepoints
+        if len(savepoints) >= MOST_SAVEPOINTS:
+            raise TooLarge(f"a transaction has at most {MOST_SAVEPOINTS} savepoints: release some")
+        savepoints.append(Savepoint(name, self._settings.saved()))
+
+    def release(self, name: str) -> None:
+        block = self._explicit("RELEASE SAVEPOINT")
+        del block.savepoints[_place(block, name) :]
+
+    async def roll_back_to(self, name: str) -> None:
+        block = self._explicit("ROLLBACK TO SAVEPOINT")
+        del block.savepoints[_place(block, name) + 1 :]
+        if block.loss is not None:
+            raise block.loss
+        savepoint = block.savepoints[-1]
+        if block.open is not None and savepoint.number >= 0:
+            await block.open.rollback_to(str(savepoint.number))
+        self._settings.restore(savepoint.settings)
+        block.is_failed = False
+
+    def _explicit(self, command: str) -> Block:
+        if self.block is None or not self.block.is_explicit:
+            raise refusal("25P01", f"{command} can only be used in transaction blocks")
+        return self.block
+
+
+def _place(block: Block, name: str) -> int:
+    for place in reversed(range(len(block.savepoints))):
+        if block.savepoints[place].name == name:
+            return place
+    raise refusal("3B001", f'savepoint "{name}" does not exist')
+
+
+async def _in_pages_if_large(
+    command: Command, statement: Statement, fetch: Callable[[Statement], Awaitable[Result]]
+) -> Rows:
+    def next_page(after: bytes) -> Awaitable[Result]:
+        return fetch(replace(statement, page=Page(PAGE_ROWS, after)))
+
+    try:
+        return _rows(command, await fetch(statement))
+    except TooLarge as error:
+        if command.kind != READ or error.info.sqlstate != TooLarge.sqlstate:
+            raise
+        first = error
+    try:
+        return _rows(command, await next_page(b""), next_page)
+    except StoreError as error:
+        raise first if error.info.sqlstate in ("25006", "25P02") else error from None  # the SELECT locks rows
+
+
+def _results(reply: Reply) -> list[Result]:
+    if reply.results_lost:
+        raise ResultsLost("the statement is committed, but its result was lost", transaction=reply.id)
+    return reply.results
+
+
+def _rows(command: Command, result: Result, next_page: NextPage | None = None) -> Rows:
+    if command.tag == "SELECT":
+        return Rows(command.tag, result, is_counted=True, next_page=next_page)
+    is_dml = command.kind == WRITE
+    return Rows(f"{command.tag} {result.row_count}" if is_dml else command.tag, result if result.columns else None)

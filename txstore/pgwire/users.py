@@ -1,0 +1,119 @@
+"""Looks up Django's users, and rations what each of them may use on this server.
+
+*Invariant*: a change of a user's rights reaches an open session before its next statement after CHECK_EVERY_S.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Generic, NamedTuple, TypeVar
+
+from django.contrib.auth.models import User as DjangoUser
+from django.db import Error, connection
+
+from nodes.errors import TooManyRequests, Unavailable
+from txstore.accounts import scram
+from txstore.models import READ, WRITE
+from txstore.pgwire.errors import Fatal
+
+CHECK_EVERY_S = 5.0
+MOST_CONNECTIONS = 1_000
+MOST_REQUESTS = 64  # more statements outside transactions wait, so that they cannot take all connections to the nodes
+MOST_KEPT_BYTES = 256 << 20  # for prepared statements, and for rows that cursors have not delivered yet
+ENTRY_BYTES = 1_000
+
+T = TypeVar("T")
+
+_thread = ThreadPoolExecutor(1, "looks up users")
+
+
+class Account(NamedTuple):
+    id: int
+    name: str
+    may_read: bool
+    may_write: bool
+    verifier: scram.Verifier | None
+
+
+async def in_thread(function: Callable[[], T]) -> T:
+    """Runs a function that may use Django's database or cache. Raises Unavailable."""
+    return await asyncio.get_running_loop().run_in_executor(_thread, _guarded, function)
+
+
+def _guarded(function: Callable[[], T]) -> T:
+    try:
+        return function()
+    except Error as error:
+        connection.close()
+        raise Unavailable("the database of users is unavailable, so nothing was done") from error
+
+
+def look_up(**condition: object) -> Account | None:
+    """Returns the active user who meets the condition."""
+    user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
+    if user is None:
+        return None
+    return Account(user.pk, user.username, user.has_perm(READ), user.has_perm(WRITE), scram.verifier_of(user))
+
+
+class User:
+    """All sessions of one user share this."""
+
+    def __init__(self, account: Account) -> None:
+        self.account = account
+        self.connections = self.kept_bytes = 0
+        self.requests = asyncio.Semaphore(MOST_REQUESTS)
+        self._checked_at = time.monotonic()
+        self._checking = asyncio.Lock()
+
+    def update(self, account: Account) -> None:
+        self.account, self._checked_at = account, time.monotonic()
+
+    async def check(self) -> None:
+        """Raises Fatal if the user may not read any more."""
+        if time.monotonic() > self._checked_at + CHECK_EVERY_S:
+            async with self._checking:
+                if time.monotonic() > self._checked_at + CHECK_EVERY_S:
+                    found = await in_thread(lambda: look_up(pk=self.account.id))
+                    self.update(found or self.account._replace(may_read=False, may_write=False))
+        if not self.account.may_read:
+            raise Fatal(f'the user "{self.account.name}" may not read the store any more', "28000")
+
+    def reserve(self, size: int) -> None:
+        """Counts memory that the user holds between statements. Raises TooManyRequests."""
+        if self.kept_bytes + size > MOST_KEPT_BYTES:
+            words = f"this user's prepared statements and cursors have over {MOST_KEPT_BYTES >> 20} MiB"
+            raise TooManyRequests(f"{words}: close some, or read many rows in a READ ONLY transaction")
+        self.kept_bytes += size
+
+
+class Kept(Generic[T]):
+    """Holds a session's objects by name, and counts their memory against the user's limit."""
+
+    def __init__(self, user: User) -> None:
+        self._user = user
+        self._objects: dict[str, tuple[T, int]] = {}
+
+    def __iter__(self) -> Iterator[tuple[str, T]]:
+        return iter([(name, each) for name, (each, _) in self._objects.items()])
+
+    def get(self, name: str) -> T | None:
+        found = self._objects.get(name)
+        return None if found is None else found[0]
+
+    def put(self, name: str, value: T, size: int) -> None:
+        self.drop(name)
+        size += ENTRY_BYTES + len(name)
+        self._user.reserve(size)
+        self._objects[name] = value, size
+
+    def drop(self, name: str) -> None:
+        if name in self._objects:
+            self._user.kept_bytes -= self._objects.pop(name)[1]
+
+    def clear(self) -> None:
+        for name in list(self._objects):
+            self.drop(name)
