@@ -21,6 +21,7 @@ from nodes.mirror.connection import Connection, string
 from nodes.sql import types
 from nodes.sql.catalog import Entries, closure
 from nodes.sql.ddl.described import name_in_catalog
+from nodes.sql.prepare import KEPT
 from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TableDef
 
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
@@ -56,11 +57,15 @@ Objects = dict[str, Object]  # by PostgreSQL's id
 class Mirror:
     """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree.
 
-    `upkeep` encloses the work that serves all tasks.
+    `upkeep` encloses the work that serves all tasks. A mirror that `is_for_tools` never gets rows. Its catalogs leave
+    out the store's own tables, which no dump should have.
     """
 
-    def __init__(self, connection: Connection, upkeep: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(
+        self, connection: Connection, upkeep: Callable[[], AbstractContextManager[None]], is_for_tools: bool
+    ) -> None:
         self.connection = connection
+        self._is_for_tools = is_for_tools
         self._upkeep = upkeep
         self._is_cleaning = False
         self.entries = Entries()
@@ -109,7 +114,9 @@ class Mirror:
     def wanted(self, words: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these words may refer to."""
         if self.sees_catalogs(words):
-            return [entry for entry in self.entries.named.values() if not entry.builder]
+            found = [entry for entry in self.entries.named.values() if not entry.builder]
+            hidden = {each.name for each in found if self._is_for_tools and each.name.startswith(KEPT)} - words
+            return [each for each in found if each.name not in hidden]
         return self.with_needs(self.entries.mentioned(words))
 
     def sees_catalogs(self, words: set[str]) -> bool:
@@ -141,7 +148,8 @@ class Mirror:
     def _create(self, entries: list[TableDef]) -> None:
         held = {each.name: Held(_digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
         rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())
-        disarm = ["SELECT txstore_disarm()"] if any(each.kind == FOREIGN_KEY for each in entries) else []
+        has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
+        disarm = ["SELECT txstore_disarm()"] if has_checks else []
         self._commit([*(each.script for each in entries), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
         self._held |= held
 

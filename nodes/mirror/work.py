@@ -74,7 +74,7 @@ class _Process:
             with self.upkeep():
                 connection = Connection(self.home, self.database)
                 self.on_connected(connection.pid)
-                self.mirror = Mirror(connection, self.upkeep)
+                self.mirror = Mirror(connection, self.upkeep, is_for_tools=bool(self.database))
         return self.mirror
 
     def mirror_for(self, evaluator: Evaluator, past: int) -> Mirror:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from signal import SIGTERM
 from typing import Any
 
+from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
@@ -44,6 +45,7 @@ class Command(BaseCommand):
             steps = Steps(self.stdout)
             steps.say(f"Starting txstore on {home.path}")
             home.create(options.shape, options.addresses(), options.metrics_port)
+            settings.SECRET_KEY = home.django_secret_key()  # a new home had none when the settings were loaded
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()
