@@ -10,10 +10,10 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 # Most tests spend their time waiting for other processes, so several of them run at once.
-WORKERS ?= 3
+WORKERS ?= 2
 # These tests load the whole machine, or need it quiet, so they run one at a time afterwards.
 ALONE := $(addprefix tests/e2e/test_,$(addsuffix .py,atomic_kill benchmarks clocks crowded_web databases_kill decay demo \
-	failover harm helpers histories kill large leaders one_caller prometheus verdict))
+	failover fuzz harm helpers histories kill large leaders one_caller prometheus stranger verdict))
 # These tests do not depend on timing, so they run beside those, at low priority.
 CORES := tests/contract tests/core tests/sim tests/sql tests/storage tests/wire
 

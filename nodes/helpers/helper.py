@@ -125,9 +125,9 @@ class Helper(asyncio.Protocol):
         return any(each.is_starved for each in self._processes)
 
     def is_asleep(self) -> bool:
-        """Returns whether its statement sleeps in PostgreSQL."""
+        """Returns whether its task sleeps, in PostgreSQL or for a lock."""
         states = (each.state() for each in reversed(self._processes))
-        return self.is_connected and not self._is_in_upkeep and all(state == ASLEEP for state in states)
+        return not self._is_in_upkeep and all(state == ASLEEP for state in states)
 
     def _abandon_backend(self) -> None:
         if self._processes and isinstance(backend := self._processes[-1], Backend):

@@ -6,7 +6,7 @@ The other tasks that need the mirror are in evaluation.py, definitions.py and co
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -28,7 +28,6 @@ from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TableDef
 
 KEPT_CHARACTERS, KEPT_BYTES = 10_000, 64 << 10  # the node's event loop decodes and binds plans up to this size
 MOST_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
-USER_DATABASES = 8  # users share this many databases with lasting object ids
 
 T = TypeVar("T")
 
@@ -59,9 +58,9 @@ class _Process:
     @contextmanager
     def in_database_of(self, user: int) -> Iterator[None]:
         """Tools such as psql look up an object's id, and use it in their next query. Each database has other ids, so
-        all helpers take turns in the same one for such queries."""
+        all helpers take turns in the user's own one for such queries."""
         self.disconnect()
-        self.database = f"catalog{user % USER_DATABASES}"
+        self.database = f"catalog{user}"
         try:
             yield
         finally:
@@ -71,7 +70,7 @@ class _Process:
     def connected(self) -> Mirror:
         if self.mirror is None or not self.mirror.connection.is_open:
             self.disconnect()
-            with self.upkeep():
+            with nullcontext() if self.database else self.upkeep():  # a user waits only for that user's own queries
                 connection = Connection(self.home, self.database)
                 self.on_connected(connection.pid)
                 self.mirror = Mirror(connection, self.upkeep, is_for_tools=bool(self.database))

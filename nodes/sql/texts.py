@@ -28,6 +28,7 @@ def _read_moment(type: str, text: str) -> Value:
     found = _MOMENT.fullmatch(text.strip(semantics.SPACES))
     if found is None:
         return moments.text_to_moment(text)  # this knows infinity, and raises the error for everything else
+    _read_time(found["time"] or "00:00")  # even a part that is ignored must be valid
     time = found["time"] if type != schema.DATE else None
     zone = found["zone"] if type == schema.TIMESTAMPTZ else None
     return moments.text_to_moment(f"{found['date']} {time or '00:00'}{zone or 'Z'}")
@@ -37,7 +38,10 @@ def _read_time(text: str) -> Value:
     found = _TIME.fullmatch(text.strip(semantics.SPACES))
     if found is None:
         raise NotSupported(f"the time {text!r:.60}: write HH:MM:SS")
-    return moments.text_to_moment(f"1970-01-01 {found['time']}Z")
+    micros = moments.text_to_moment(f"1970-01-01 {found['time']}Z") or 0
+    if micros > moments.DAY:
+        raise BadRequest(f'date/time field value out of range: "{text:.60}"', sqlstate="22008")
+    return micros
 
 
 def _read_array(element: str, text: str) -> Value:

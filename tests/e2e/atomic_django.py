@@ -38,9 +38,8 @@ def fetch() -> Path:
     if not archive.exists():
         wish = ["--no-deps", "--no-binary", ":all:", "--dest", str(folder), f"django=={django.get_version()}"]
         subprocess.run([sys.executable, "-m", "pip", "download", "--quiet", *wish], check=True)
-    chosen = tuple(f"{name}/tests/{suite}/" for suite in SUITES)
     with tarfile.open(archive) as source:
-        source.extractall(folder, [member for member in source if member.name.startswith(chosen)])
+        source.extractall(folder, [member for member in source if member.name.startswith(f"{name}/tests/")])
     return folder / name / "tests"
 
 

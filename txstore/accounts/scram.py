@@ -30,6 +30,7 @@ from txstore.models import SqlPassword
 
 PLAIN, BOUND = "SCRAM-SHA-256", "SCRAM-SHA-256-PLUS"
 ITERATIONS = 4_096
+MOST_CHARACTERS = 1_000  # normalizing a text can take quadratic time, so a longer password gets no verifier
 
 _FIRST = re.compile(rb"((?:n|y|p=tls-server-end-point),,)(n=[^,]*,r=([!-+\--~]+)(?:,.*)?)")
 _FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,.*)?),p=([A-Za-z0-9+/]{43}=)")
@@ -51,6 +52,8 @@ _last: ContextVar[tuple[str, Verifier] | None] = ContextVar("txstore.scram", def
 
 def note(hashed: str, password: str) -> None:
     """Remembers the verifier of a password that this thread has just hashed."""
+    if len(password) > MOST_CHARACTERS:
+        return
     salt = secrets.token_bytes(16)
     salted = hashlib.pbkdf2_hmac("sha256", _prepared(password).encode(errors="replace"), salt, ITERATIONS)
     stored_key = hashlib.sha256(_sign(salted, b"Client Key")).digest()

@@ -23,7 +23,7 @@ from txstore.config.home import Home, module_search
 SHAPE = {"TXSTORE_NODES": "1", "TXSTORE_REPLICAS": "1", "TXSTORE_SHARDS": "2", "TXSTORE_METRICS_PORT": "0"}
 PORTS = ("TXSTORE_SQL_PORT", "TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT")
 # The test cluster must not inherit the application's database, broker or cluster.
-_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "PYTHONPATH", "TXSTORE_POSTGRES")
+_INHERITED = ("PATH", "HOME", "LANG", "PYTHONPATH", "TXSTORE_POSTGRES")
 _CONNECTION = ("HOST", "PORT", "USER", "PASSWORD", "OPTIONS")
 _OF_DJANGO = ("server_side_binding", "pool", "cursor_factory", "prepare_threshold", "isolation_level", "options")
 
@@ -59,7 +59,8 @@ class DatabaseCreation(creation.DatabaseCreation):
             said.append(line)
             if line.startswith("txstore is ready"):
                 return
-            if sum(each.startswith("Not ready yet") for each in said) > 3:
+            if " ended with " in line:
+                said.append(Path(line.rpartition(" its log is ")[2].strip()).read_text()[-2_000:])
                 break
         self._cleanup.close()
         raise ImproperlyConfigured(f"The cluster for the tests did not start:\n{''.join(said[-20:])}")

@@ -34,7 +34,7 @@ _ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*+"|[^{},"]++', re.S)
 _ESCAPED = re.compile(r"\\(.)", re.S)
 _EMPTY, _HAS_LOWER, _HAS_UPPER, _NO_LOWER, _NO_UPPER = 1, 2, 4, 8, 16  # the flags of a range
 _RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
-_MOST_DIMENSIONS, _MOST_ZEROS = 6, 1_000
+_MOST_DIMENSIONS, _MOST_ZEROS = 6, 100
 
 
 class Codec(NamedTuple):
@@ -120,8 +120,8 @@ def _unpack_numeric(data: bytes) -> str:
         raise ValueError("the sign or a digit is invalid")
     figures, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
     if scale or exponent < 0:  # the last figure must be the last one that is shown
-        if (zeros := exponent + scale) > _MOST_ZEROS:
-            raise ValueError("the scale is too large")
+        if (zeros := exponent + scale if digits else 0) > _MOST_ZEROS:
+            raise NotSupported(f"a binary NUMERIC that ends in over {_MOST_ZEROS} zeros: send it as text")
         figures, exponent = figures + "0" * zeros if zeros >= 0 else figures[:zeros], -scale
     return f"{'-' if sign else ''}{figures or 0}e{exponent}"
 

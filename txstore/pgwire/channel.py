@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections.abc import Callable
 from typing import Any
 
 from txstore.pgwire.errors import Fatal
 
 READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
-TURN_S = 0.005  # a connection with many waiting messages lets the others run after this time
+TURN_S = 0.005  # a busy connection lets the others run after this time
 
 
 class Closed(Exception):
@@ -45,15 +46,16 @@ class Channel(asyncio.Protocol):
     async def message(self, most_bytes: int) -> tuple[bytes, bytes]:
         """Returns the type and the body of the next message."""
         kind = await self.next_type()
-        if self._loop.time() > self._turn_ends:
-            await asyncio.sleep(0)
-            self._turn_ends = self._loop.time() + TURN_S
         return kind, await self._body(1, most_bytes)
 
     async def next_type(self) -> bytes:
         """Returns the type of the next message, and leaves the message unread."""
         await self._fill(1)
         return bytes(self._received[:1])
+
+    async def next_length(self) -> int:
+        await self._fill(5)
+        return int.from_bytes(self._received[1:5], "big")
 
     async def _body(self, start: int, most_bytes: int) -> bytes:
         await self._fill(start + 4)
@@ -78,7 +80,7 @@ class Channel(asyncio.Protocol):
             raise Closed
         self._waiter = self._loop.create_future()
         await self._waiter
-        self._turn_ends = self._loop.time() + TURN_S
+        self._turn_ends = time.monotonic() + TURN_S
 
     # -- writing
 
@@ -86,10 +88,13 @@ class Channel(asyncio.Protocol):
         self._unsent.append(message)
         self._unsent_bytes += len(message)
 
-    async def flush_if_long(self) -> None:
+    async def take_turns(self) -> None:
+        """Flushes if much is unsent, and lets the other connections run if this one has had its turn."""
         if self._unsent_bytes > WRITE_AT_BYTES:
             await self.flush()
+        if time.monotonic() > self._turn_ends:
             await asyncio.sleep(0)
+            self._turn_ends = time.monotonic() + TURN_S
 
     async def flush(self) -> None:
         if self.is_closed:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
-from nodes.errors import BadRequest, StoreError, TooLarge
+from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
 from nodes.tokens import Token, name, tokens_of
 from txstore.pgwire.errors import refusal
 
 READ, WRITE, DDL, OWN = "read", "write", "ddl", "own"
-MOST_CHARACTERS, MOST_PARAMETERS = 4_000_000, 32_000
-CACHED_CHARACTERS = 2_000
+MOST_CHARACTERS, MOST_PARAMETERS = 1_000_000, 32_000
+MOST_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
+MOST_VALUE_CHARACTERS = 16 << 20  # of the values that one command takes from its parameters
+SHORT_TOKENS = 100
+CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 4_000
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))
 _DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
@@ -28,6 +30,8 @@ _SESSION_FUNCTIONS = frozenset((
     "session_user", "current_database",
 ))  # fmt: skip
 _PARAMETER = re.compile(r"\$[0-9]{1,9}")
+_ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
+_LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
 
 
@@ -42,6 +46,7 @@ class Command(NamedTuple):
     marks: tuple[Token, ...] = ()
     tokens: tuple[Token, ...] = ()
     may_read_catalogs: bool = False
+    returns_rows: bool = False
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
 
     @property
@@ -57,6 +62,10 @@ class Command(NamedTuple):
             if 0 < number <= len(casts) and casts[number - 1]:
                 pieces += [self.sql[end : mark.start], f"({mark.word}::{casts[number - 1]})"]
                 end, length = mark.end, length + len(pieces[-2]) + len(pieces[-1])
+                if length > MOST_CHARACTERS:
+                    raise TooLarge(
+                        f"a statement has over {MOST_CHARACTERS} characters with the types of its parameters"
+                    )
                 shifts.append((length, len(pieces[-1]) - len(mark.word)))
         return self._replace(sql="".join(pieces) + self.sql[end:], shifts=tuple(shifts)) if pieces else self
 
@@ -78,7 +87,13 @@ def split(text: str) -> tuple[Command, ...]:
     """Leaves out empty statements. Raises BadRequest or TooLarge."""
     if len(text) > MOST_CHARACTERS:
         raise TooLarge(f"a query has at most {MOST_CHARACTERS} characters: send many rows with COPY")
-    return _split(text) if len(text) > CACHED_CHARACTERS else _cached_split(text)
+    if (found := _cache.get(text)) is None:
+        found = _split(text)
+        if len(text) <= CACHED_CHARACTERS and sum([2 + len(each.tokens + each.marks) for each in found]) < SHORT_TOKENS:
+            if len(_cache) >= CACHED_TEXTS:
+                _cache.clear()
+            _cache[text] = found
+    return found
 
 
 def _split(text: str) -> tuple[Command, ...]:
@@ -88,23 +103,29 @@ def _split(text: str) -> tuple[Command, ...]:
     return tuple([_command(text, part, 0) for part in parts if part])
 
 
-_cached_split = lru_cache(maxsize=2_000)(_split)
+_cache: dict[str, tuple[Command, ...]] = {}
 
 
 def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
     start, words = tokens[0].start, [token.word for token in tokens]
     sql, (kind, tag) = text[start : tokens[-1].end], _kind(words)
-    keeps = kind == OWN or (words[0] == "select" and not _SESSION_FUNCTIONS.isdisjoint(words[1:4]))
+    kind = READ if kind == OWN and words[0] == "(" else kind  # the store reports the syntax error
+    calls = words[0] == "select" and len(words) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(words[1:4])
+    keeps = kind == OWN or calls
     wanted = tokens if keeps else [each for each in tokens if each.word[0] == "$"]
+    if len(wanted) > MOST_TOKENS:
+        raise TooLarge(f"a statement has at most {MOST_TOKENS} {'tokens' if keeps else 'parameter marks'}")
     own = tuple([Token(word, first - start, end - start) for word, first, end in wanted])
     marks = tuple([each for each in own if _PARAMETER.fullmatch(each.word) and words[0] != "prepare"])
-    found = Command(sql, offset + start, kind, tag, marks, own if keeps else (), bool(_CATALOG.search(sql)))
+    reads_catalogs, returns_rows = bool(_CATALOG.search(sql)), tag == "SELECT" or "returning" in words
+    found = Command(sql, offset + start, kind, tag, marks, own if keeps else (), reads_catalogs, returns_rows)
     if found.count > MOST_PARAMETERS:
         raise refusal("42P02", f"there is no parameter ${found.count}")
     return found
 
 
 def _kind(words: list[str]) -> tuple[str, str]:
+    words = words[next((at for at, word in enumerate(words) if word != "("), 0) :]
     first = words[0]
     if words[:2] == ["set", "constraints"] or first == "explain":
         return READ, "EXPLAIN" if first == "explain" else "SET CONSTRAINTS"
@@ -127,6 +148,7 @@ class Words:
 
     def __init__(self, command: Command, params: Sequence[str | None] = ()) -> None:
         self.command, self.at, self._params = command, 0, params
+        self._characters = 0
 
     def peek(self) -> str:
         """Returns the next word, or "" at the end."""
@@ -166,12 +188,16 @@ class Words:
         """Returns the text of a string, a number, a name or a parameter, or None for NULL."""
         word = self.peek()
         if _PARAMETER.fullmatch(word) and 0 < int(word[1:]) <= len(self._params):
-            return self._params[int(self.next()[1:]) - 1]
+            value = self._params[int(self.next()[1:]) - 1]
+            self._characters += len(value or "")
+            if self._characters > MOST_VALUE_CHARACTERS:
+                raise TooLarge(f"the values of a command have at most {MOST_VALUE_CHARACTERS} characters")
+            return value
         if re.fullmatch(r"[eE]?'.*'", word, re.S):
             text = self.next()[1 if word[0] == "'" else 2 : -1]
-            return re.sub(r"''|\\(.)", _unescaped, text) if word[0] != "'" else text.replace("''", "'")
+            return _ESCAPE.sub(_unescaped, text) if word[0] != "'" else text.replace("''", "'")
         if word in ("-", "+") or word[:1].isdigit():
-            number = self.take("-", "+") + self.next()
+            number = self.take("-", "+").strip("+") + (self.next().lstrip("0") or "0")
             return f"{number}.{self.next()}" if self.take(".") else number
         return None if self.take("null") else self.name()
 
@@ -195,4 +221,10 @@ class Words:
 
 
 def _unescaped(found: re.Match[str]) -> str:
-    return "'" if found[1] is None else {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f"}.get(found[1], found[1])
+    escape = found[1] or "'"
+    if escape[0] not in "01234567uU" and len(escape) == 1:
+        return _LETTERS.get(escape, escape)
+    code = 0 if escape in "uU" else int(escape[1:], 16) if escape[0] == "x" else int(escape, 8)
+    if not 0 < code < 128:
+        raise NotSupported("an escape for another character than one of ASCII in this command: write the character")
+    return chr(code)

@@ -7,25 +7,25 @@ one-shot request. A Describe that Execute follows gets the columns of the result
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
 
-from nodes.errors import StoreError
+from nodes.errors import StoreError, TooLarge
 from txstore.pgwire import binary, commands, messages, portals, types
 from txstore.pgwire import settings as names
 from txstore.pgwire.channel import Channel
-from txstore.pgwire.commands import DDL, OWN, READ, WRITE, Command
+from txstore.pgwire.commands import DDL, READ, WRITE, Command
 from txstore.pgwire.errors import Fatal, fields_of, refusal
 from txstore.pgwire.messages import Fields
 from txstore.pgwire.portals import BINARY, Portal, Prepared, formats_for
 from txstore.pgwire.rows import Rows
-from txstore.pgwire.session import Session
+from txstore.pgwire.session import LONG_BYTES, Session
 
-MOST_BYTES = 16 << 20  # of a message
 MOST_TOGETHER = 1_000
-LONG_BYTES = 20_000  # another thread reads a longer text or value, so that other connections go on meanwhile
+MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values become
 
-SYNC, QUERY, DESCRIBE, EXECUTE, TERMINATE = b"S", b"Q", b"D", b"E", b"X"
+QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D", b"E", b"S", b"X"
 _UNKNOWN = 705  # the type of a string literal
 
 
@@ -38,7 +38,7 @@ class Conversation:
     async def run(self) -> None:
         """Returns when the client says goodbye. Raises Closed or Fatal."""
         await self._ready()
-        while (message := await self._channel.message(MOST_BYTES))[0] != TERMINATE:
+        while (message := await self._session.message())[0] != TERMINATE:
             kind, body = message
             if kind not in _HANDLERS:
                 raise Fatal(f"invalid frontend message type {kind[0]}")
@@ -48,10 +48,11 @@ class Conversation:
             if kind in (QUERY, SYNC):
                 await self._guarded(self._end_implicit_block())
                 await self._ready()
-            await (self._channel.flush() if self._is_skipping else self._channel.flush_if_long())
+            await (self._channel.flush() if self._is_skipping else self._channel.take_turns())
 
     async def _handle(self, kind: bytes, body: bytes) -> None:
-        await self._session.user.check()
+        if kind in (QUERY, PARSE, BIND):  # a failed check must not follow a statement that has committed
+            await self._session.user.check()
         await _HANDLERS[kind](self, Fields(body))
 
     async def _guarded(self, work: Awaitable[None]) -> bool:
@@ -59,7 +60,7 @@ class Conversation:
         try:
             await work
         except StoreError as error:
-            self._channel.send(messages.error(fields_of(error)))
+            self._channel.send(messages.error(fields_of(error, self._session.transactions.is_partly_committed)))
             self._undescribed = None
             if (block := self._session.transactions.block) is not None:
                 block.is_failed = True
@@ -81,7 +82,7 @@ class Conversation:
     # -- the simple protocol
 
     async def _on_query(self, fields: Fields) -> None:
-        found, session = await _split(fields.string()), self._session
+        found, session = await self._split(fields.string()), self._session
         fields.end()
         session.statements.drop("")
         if not found:
@@ -90,12 +91,18 @@ class Conversation:
         for at, command in enumerate(found):
             if at == tail and self._may_run_together(found[at:]):
                 for rows in await session.transactions.run_together(found[at:]):
-                    await self._send(rows, [], is_described=False)
+                    self._complete(rows, await self._send_rows(rows))
                 return
             if command.marks:
                 raise refusal("42P02", f"there is no parameter {command.marks[0].word}")
-            rows = await session.execute(Portal(Prepared(command, [])), is_alone=at == len(found) - 1)
-            await self._send(rows, [], is_described=False)
+            rows = await session.execute(portal := Portal(Prepared(command, []), is_alone=at == len(found) - 1))
+            count = await self._send_rows(rows)
+            await (self._end_implicit_block() if portal.is_alone else self._channel.take_turns())
+            self._complete(rows, count)
+
+    async def _split(self, text: str) -> Sequence[Command]:
+        split = partial(commands.split, text)
+        return await self._session.user.parse(split) if len(text) > LONG_BYTES else split()
 
     def _may_run_together(self, found: Sequence[Command]) -> bool:
         """Returns whether these last statements of a query can be one request. Its results cannot come in pages, so
@@ -105,26 +112,33 @@ class Conversation:
         is_fitting = kinds in ({DDL}, {WRITE}) or is_keyed
         return is_fitting and 1 < len(found) <= MOST_TOGETHER and not self._session.transactions.has_begun
 
-    async def _send(self, rows: Rows, given: Sequence[int], is_described: bool, most: int = 0) -> bool:
-        """Sends up to `most` rows, or all. Returns whether the statement is complete."""
+    async def _send_rows(self, rows: Rows, given: Sequence[int] | None = None, most: int = 0) -> int:
+        """Sends up to `most` rows, or all, and returns their number. `given` are the formats of the extended protocol,
+        in which the client asks for the columns itself."""
         channel, count = self._channel, 0
-        formats = () if rows.columns is None else formats_for(given, len(rows.columns))
         if rows.columns is not None:
+            formats = formats_for(given or (), len(rows.columns))
             encode = portals.encoder(rows.columns, formats)
-            if not is_described:
+            if given is None:
                 channel.send(messages.columns(rows.columns, formats))
-            async for batch in rows.batches(most):
-                channel.send(b"".join([messages.row(encode(row)) for row in batch]))
-                count += len(batch)
-                await channel.flush_if_long()
+            with self._session.user.holding(0 if most else rows.size):
+                async for batch in rows.batches(most):
+                    channel.send(b"".join([messages.row(encode(row)) for row in batch]))
+                    count += len(batch)
+                    await channel.take_turns()
+        return count
+
+    def _complete(self, rows: Rows, count: int) -> None:
         tag = f"{rows.tag} {count}" if rows.is_counted else rows.tag
-        channel.send(messages.framed(b"C", messages.strings(tag)) if rows.is_over else messages.SUSPENDED)
-        return rows.is_over
+        self._channel.send(messages.framed(b"C", messages.strings(tag)) if rows.is_over else messages.SUSPENDED)
 
     # -- the extended protocol
 
     async def _on_parse(self, fields: Fields) -> None:
-        session, name, found = self._session, fields.string(), await _split(fields.string())
+        session, name = self._session, fields.string()
+        if not name:
+            session.statements.drop(name)
+        found = await self._split(fields.string())
         oids = [fields.integer() & 0xFFFFFFFF for _ in range(fields.count())]
         fields.end()
         if len(found) > 1:
@@ -137,7 +151,7 @@ class Conversation:
             statement.command = command.with_casts([types.cast_to(each) for each in oids])
             statement.oids += [0] * (command.count - len(oids))
             if command.kind in (READ, WRITE) and await self._channel.next_type() == SYNC:
-                await session.transactions.describe(statement.command)  # the client only wants to see its errors
+                await session.describe(replace(statement))  # the client only wants to see its errors
         session.statements.put(name, statement, statement.size)
         self._channel.send(messages.PARSED)
 
@@ -156,9 +170,8 @@ class Conversation:
         formats = formats_for(given, len(cells))
         if any(format == BINARY and not oid for format, oid in zip(formats, statement.oids, strict=True)):
             await session.describe(statement)
-        arguments = cells, formats, statement.oids
-        is_long = sum([len(each or b"") for each in cells]) > LONG_BYTES
-        portal.params = await asyncio.to_thread(_texts, *arguments) if is_long else _texts(*arguments)
+        texts, is_long = partial(_texts, cells, formats, statement.oids), fields.at > LONG_BYTES
+        portal.params = await session.user.parse(texts) if is_long else texts()
         session.portals.put(name, portal, portal.size)
         self._channel.send(messages.BOUND)
 
@@ -192,13 +205,24 @@ class Conversation:
             self._channel.send(messages.EMPTY)
             return
         self._session.refuse_if_failed(command)
-        if is_first := portal.rows is None:
-            is_alone = command.kind != OWN and await self._channel.next_type() == SYNC
-            portal.rows = await self._session.execute(portal, is_alone)
-        if undescribed is portal:
-            await self._describe(portal)
-        if not await self._send(portal.rows, portal.formats, is_described=True, most=most) and is_first:
-            await self._session.keep(name, portal)
+        try:
+            if is_first := portal.rows is None:
+                await self._start(portal, command, most)
+            if undescribed is portal:
+                await self._describe(portal)
+            count = await self._send_rows(portal.rows, portal.formats, most)
+            if is_first and not portal.rows.is_over:
+                await self._session.keep(name, portal)
+        except StoreError:
+            self._session.portals.drop(name)
+            raise
+        self._complete(portal.rows, count)
+
+    async def _start(self, portal: Portal, command: Command, most: int) -> None:
+        """A write must not commit before its rows are sent, if sending them can fail."""
+        may_fail = command.kind == WRITE and command.returns_rows and (most > 0 or portal.may_fail_after_running)
+        portal.is_alone = _may_wait(portal) and not may_fail and await self._channel.next_type() == SYNC
+        portal.rows = await self._session.execute(portal)
 
     async def _on_close(self, fields: Fields) -> None:
         kind, name = fields.take(1), fields.string()
@@ -217,18 +241,14 @@ class Conversation:
 
 _HANDLERS: dict[bytes, Callable[[Conversation, Fields], Awaitable[None]]] = {
     QUERY: Conversation._on_query,
-    b"P": Conversation._on_parse,
-    b"B": Conversation._on_bind,
+    PARSE: Conversation._on_parse,
+    BIND: Conversation._on_bind,
     DESCRIBE: Conversation._on_describe,
     EXECUTE: Conversation._on_execute,
     b"C": Conversation._on_close,
     b"H": Conversation._on_flush,
     **dict.fromkeys((SYNC, b"d", b"c", b"f"), Conversation._on_nothing),
 }
-
-
-async def _split(text: str) -> Sequence[Command]:
-    return await asyncio.to_thread(commands.split, text) if len(text) > LONG_BYTES else commands.split(text)
 
 
 def _start_of_tail(found: Sequence[Command]) -> int:
@@ -240,13 +260,17 @@ def _start_of_tail(found: Sequence[Command]) -> int:
 
 
 def _may_wait(portal: Portal) -> bool:
-    """COPY sends its own messages while it runs, so its description must come first."""
+    """A client need not send another message before it waits for COPY to begin."""
     command = portal.statement.command
     return command is not None and command.tag != "COPY"
 
 
 def _texts(cells: messages.Cells, formats: Sequence[int], oids: Sequence[int]) -> list[str | None]:
-    return [
-        None if cell is None else binary.unpacked(oid, cell) if format == BINARY else messages.decoded(cell)
-        for cell, format, oid in zip(cells, formats, oids, strict=True)
-    ]
+    texts, size = list[str | None](), 0
+    for cell, format, oid in zip(cells, formats, oids, strict=True):
+        texts.append(
+            None if cell is None else binary.unpacked(oid, cell) if format == BINARY else messages.decoded(cell)
+        )
+        if (size := size + len(texts[-1] or "")) > MOST_VALUE_BYTES:
+            raise TooLarge(f"the parameters have over {MOST_VALUE_BYTES} characters")
+    return texts

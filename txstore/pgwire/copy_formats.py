@@ -48,6 +48,11 @@ class Format(ABC):
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         """Removes the complete rows from `data`, and returns them. Raises BadRequest."""
 
+    def _consume(self, data: bytearray, count: int) -> None:
+        del data[:count]
+        if self.is_finished and data.strip(b"\r\n"):
+            raise refusal(MALFORMED, "received data after the marker that ends it")
+
 
 class _Lines(Format):
     """`line` matches one line, with its content as the first group."""
@@ -61,14 +66,14 @@ class _Lines(Format):
             data += b"\n"
         rows, at, text = [], 0, bytes(data)
         while not self.is_finished and (found := self._line.match(text, at)):
-            at, line = found.end(), found[1].removesuffix(b"\r")
+            at, line = found.end(), found[1]
             self.is_finished = line == END
             if not self._skips and not self.is_finished:
                 rows.append(self._fields(line))
             self._skips = False
-        del data[: len(data) if self.is_finished else at]
+        self._consume(data, at)
         if is_last and data:
-            raise refusal(MALFORMED, "the last line has a quote or a backslash that nothing ends")
+            raise refusal(MALFORMED, "a line has a stray carriage return, or a quote or a backslash that nothing ends")
         return rows
 
     @abstractmethod
@@ -77,7 +82,7 @@ class _Lines(Format):
 
 class Text(_Lines):
     def __init__(self, options: Options) -> None:
-        super().__init__(options, "\t", "\\N", rb"((?:[^\\\n]++|\\.)*+)\n")
+        super().__init__(options, "\t", "\\N", rb"((?:[^\\\r\n]++|\\.)*+)\r?\n")
         escapes = {self._delimiter: self._delimiter, "\\": "\\", **_LETTERS}
         self._escapes = str.maketrans({each: f"\\{letter}" for each, letter in escapes.items()})
         self._field = re.compile(rb"((?:[^\\%s]++|\\.)*+)%s" % ((re.escape(self._delimiter).encode(),) * 2), re.S)
@@ -102,7 +107,7 @@ def _unescaped(found: re.Match[bytes]) -> bytes:
 class Csv(_Lines):
     def __init__(self, options: Options) -> None:
         self._quote, quote = options.quote, re.escape(options.quote)
-        super().__init__(options, ",", "", rf"((?:[^{quote}\n]++|{quote}[^{quote}]*+{quote})*+)\n".encode())
+        super().__init__(options, ",", "", rf"((?:[^{quote}\r\n]++|{quote}[^{quote}]*+{quote})*+)\r?\n".encode())
         delimiter = re.escape(self._delimiter)
         self._special = re.compile(rf"[{quote}{delimiter}\r\n]|^\\\.$")
         self._field = re.compile(rf"((?:[^{quote}{delimiter}]++|{quote}[^{quote}]*+{quote})*+){delimiter}")
@@ -156,7 +161,7 @@ class Binary(Format):
                 rows.append([None if cell is None else binary.unpacked(oid, cell) for oid, cell in pairs])
             elif not self.is_finished:
                 raise refusal(MALFORMED, f"row field count is {count}, expected {len(self._oids)}")
-        del data[: len(data) if self.is_finished else at]
+        self._consume(data, at)
         return rows
 
 

@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
+import re
 from collections.abc import AsyncIterator
-from typing import NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from nodes.errors import NotSupported, StoreError, TooLarge
 from txstore.pgwire import commands, messages, types
-from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import DDL, OWN, Command, Words
 from txstore.pgwire.copy_formats import MALFORMED, Format, Options, format_for
 from txstore.pgwire.errors import Fatal, refusal
-from txstore.pgwire.rows import Row
+from txstore.pgwire.rows import CELL_BYTES, Row
 from txstore.pgwire.transactions import Transactions
 
-BATCH_ROWS, BATCH_BYTES = 5_000, 512 << 10
+if TYPE_CHECKING:
+    from txstore.pgwire.session import Session
+
+BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
+MOST_NAME_CHARACTERS = 200
 MOST_ROW_BYTES = 8 << 20
 
-_COLUMNS = """SELECT attname::text, quote_ident(attname), format_type(atttypid, -1), pg_basetype(atttypid)::oid
-FROM pg_attribute WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-ORDER BY attnum"""
+_COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
+    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::oid
+FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
+WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum"""
 
 
 class Target(NamedTuple):
-    """Describes a column. Its `type` has no length, because a cast would cut a value that an INSERT refuses."""
+    """Describes a column. Its `type` has no length and is no domain, because a cast would cut a long value."""
 
     name: str
     sql: str
@@ -34,7 +39,7 @@ class Target(NamedTuple):
     oid: str
 
 
-async def copy(words: Words, channel: Channel, transactions: Transactions) -> int:
+async def copy(session: Session, words: Words, is_alone: bool) -> int:
     """Returns the number of rows."""
     start, query, table, names = words.at, None, "", list[str]()
     if words.take("("):
@@ -44,7 +49,8 @@ async def copy(words: Words, channel: Channel, transactions: Transactions) -> in
     else:
         while words.name() and words.take("."):
             pass
-        table = words.text_since(start)
+        if len(table := words.text_since(start)) > MOST_NAME_CHARACTERS:
+            raise refusal("42622", "the name of the table is too long")
         while words.take(",") if names else words.take("("):
             names.append(words.name())
         if names:
@@ -54,12 +60,12 @@ async def copy(words: Words, channel: Channel, transactions: Transactions) -> in
         raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
     options = _options(words)
     if query is not None:
-        return await _copy_out(channel, transactions, query, options)
-    targets = await _targets(transactions, table, names)
+        return await _copy_out(session, query, options, is_alone)
+    targets = await _targets(session.transactions, table, names)
     if direction == "from stdin":
-        return await _copy_in(channel, transactions, table, targets, options)
+        return await _copy_in(session, table, targets, options)
     query = _parsed(f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")
-    return await _copy_out(channel, transactions, query, options)
+    return await _copy_out(session, query, options, is_alone)
 
 
 def _parsed(sql: str) -> Command:
@@ -78,9 +84,11 @@ def _options(words: Words) -> Options:
         value = "on" if is_bare else words.value() or ""
         if name in ("csv", "binary") or (name == "format" and value.lower() in ("text", "csv", "binary")):
             options.format = value.lower() if name == "format" else name
-        elif name in ("delimiter", "quote") and len(value.encode()) == 1 and value not in "\r\n\\":
+        elif (
+            name in ("delimiter", "quote") and len(value.encode()) == 1 and not re.fullmatch(r"[\r\n\\.a-zN0-9]", value)
+        ):
             setattr(options, name, value)
-        elif name == "null":
+        elif name == "null" and len(value) <= MOST_NAME_CHARACTERS:
             options.null = value
         elif name == "header" and value.lower() in ("on", "true", "1", "off", "false", "0"):
             options.has_header = value.lower() in ("on", "true", "1")
@@ -102,11 +110,14 @@ async def _targets(transactions: Transactions, table: str, names: list[str]) -> 
     known = {row[0]: Target(*row) async for batch in rows.batches() for row in batch}
     if unknown := [name for name in names if name not in known]:
         raise refusal("42703", f'column "{unknown[0]}" of relation "{table}" does not exist, or is generated')
+    if len(set(names)) < len(names):
+        raise refusal("42701", "a column is specified more than once")
     return [known[name] for name in names or known]
 
 
-async def _copy_out(channel: Channel, transactions: Transactions, query: Command, options: Options) -> int:
-    rows, count = await transactions.run(query, [], is_alone=query.kind == commands.READ), 0
+async def _copy_out(session: Session, query: Command, options: Options, is_alone: bool) -> int:
+    rows = await session.transactions.run(query, [], is_alone and query.kind == commands.READ)
+    channel, count = session.channel, 0
     if rows.columns is None:
         raise NotSupported("COPY of a statement without RETURNING")
     format = format_for(options, [types.oid_of(each.type) for each in rows.columns])
@@ -114,18 +125,18 @@ async def _copy_out(channel: Channel, transactions: Transactions, query: Command
     if options.has_header and options.format != "binary":
         channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
     start = format.start  # drivers expect it in one message with the first row
-    async for batch in rows.batches():
-        for row in batch:
-            channel.send(messages.framed(b"d", start + format.write(row)))
-            start, count = b"", count + 1
-        await channel.flush_if_long()
+    with session.user.holding(rows.size):
+        async for batch in rows.batches():
+            for row in batch:
+                channel.send(messages.framed(b"d", start + format.write(row)))
+                start, count = b"", count + 1
+                await channel.take_turns()
     channel.send((messages.framed(b"d", start + format.finish) if format.finish else b"") + messages.COPY_DONE)
     return count
 
 
-async def _copy_in(
-    channel: Channel, transactions: Transactions, table: str, targets: list[Target], options: Options
-) -> int:
+async def _copy_in(session: Session, table: str, targets: list[Target], options: Options) -> int:
+    channel, transactions = session.channel, session.transactions
     names = f"({', '.join(each.sql for each in targets)})" if targets else ""
     values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
     source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
@@ -135,13 +146,14 @@ async def _copy_in(
     format, count = format_for(options, oids), 0
     channel.send(messages.copy_begins(b"G", options.format == "binary", len(targets)))
     await channel.flush()
-    async for batch in _batches(channel, format):
+    async for batch in _batches(session, format):
         for line, row in enumerate(batch, count + 1):
             if len(row) != len(targets) and (targets or row != [""]):
                 words = "extra data after last expected column" if len(row) > len(targets) else "missing data"
                 raise _at(refusal(MALFORMED, words), f"COPY {table}, row {line}")
         try:
-            await transactions.run(insert, [msgspec.json.encode(batch).decode()], is_alone=False)
+            with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
+                await transactions.run(insert, [msgspec.json.encode(batch).decode()], is_alone=False)
         except StoreError as error:
             raise _at(error, f"COPY {table}, in rows {count + 1} to {count + len(batch)}") from None
         count += len(batch)
@@ -154,19 +166,28 @@ def _at(error: StoreError, where: str) -> StoreError:
     return error
 
 
-async def _batches(channel: Channel, format: Format) -> AsyncIterator[list[Row]]:
-    data, wanted, kind = bytearray(), BATCH_BYTES, b""
-    while kind != b"c":
-        kind, body = await channel.message(2 * MOST_ROW_BYTES)
-        if kind == b"f":
-            raise refusal("57014", f"COPY from stdin failed: {messages.Fields(body).string():.200}")
-        if kind not in (b"d", b"c", b"H", b"S"):
-            raise Fatal(f"unexpected message type {kind[0]} during COPY from stdin")
-        data += body if kind == b"d" else b""
-        if len(data) >= wanted or kind == b"c":
-            rows = await asyncio.to_thread(format.read, data, kind == b"c")
+async def _batches(session: Session, format: Format) -> AsyncIterator[list[Row]]:
+    data, wanted = bytearray(), BATCH_BYTES
+    async for piece in _pieces(session):
+        data += piece
+        if len(data) >= wanted or not piece:
+            rows = await session.user.parse(partial(format.read, data, not piece))
             if len(data) > MOST_ROW_BYTES:
                 raise TooLarge(f"a row of COPY has at most {MOST_ROW_BYTES} bytes")
             wanted = len(data) + BATCH_BYTES
             for at in range(0, len(rows), BATCH_ROWS):
                 yield rows[at : at + BATCH_ROWS]
+
+
+async def _pieces(session: Session) -> AsyncIterator[bytes]:
+    """Yields the client's data, and then b""."""
+    while (message := await session.message())[0] != b"c":
+        kind, body = message
+        if kind == b"f":
+            raise refusal("57014", f"COPY from stdin failed: {messages.Fields(body).string():.200}")
+        if kind not in (b"d", b"H", b"S"):
+            raise Fatal(f"unexpected message type {kind[0]} during COPY from stdin")
+        for at in range(0, len(body) if kind == b"d" else 0, BATCH_BYTES):
+            yield body[at : at + BATCH_BYTES]
+        await session.channel.take_turns()
+    yield b""

@@ -34,7 +34,7 @@ def cancelled() -> BadRequest:
     return refusal("57014", "canceling statement due to user request")
 
 
-def fields_of(error: StoreError) -> dict[str, str]:
+def fields_of(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
     """Maps the letters of PostgreSQL's fields to their texts."""
     info = error.info
     fields = {"S": "ERROR", "V": "ERROR", "C": info.sqlstate or "XX000", "M": info.message}
@@ -42,6 +42,8 @@ def fields_of(error: StoreError) -> dict[str, str]:
     if info.outcome != DID_NOT_HAPPEN and info.transaction:
         fields["D"] = f"The id of the transaction is {info.transaction}."
         fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
+    elif _may_retry(error) and is_partly_committed:
+        fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
     elif _may_retry(error):
         advice = info.conflict.help if info.conflict else ""
         fields |= {"C": RETRY, "D": advice, "H": "The transaction did not happen, and may succeed if it runs again."}

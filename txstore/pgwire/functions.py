@@ -71,7 +71,7 @@ async def _value(session: Session, function: str, arguments: list[str | None]) -
     match function, arguments:
         case "set_config", [str(name), value, is_local]:
             session.set(name.lower(), value, is_local in ("true", "t"))
-            return session.settings[name.lower()]
+            return await session.show(name.lower())
         case "current_setting", [str(name), *missing_ok]:
             return await session.show(name.lower(), may_miss=missing_ok in (["true"], ["t"]))
         case "txstore.fate", [str(id)]:

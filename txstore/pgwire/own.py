@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 MOST_FETCHED_ROWS = 2**31
 
 ENDS = ("commit", "end", "rollback", "abort")
+_CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
 _LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 _PHRASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
@@ -40,7 +42,7 @@ async def describe(session: Session, words: Words, statement: Prepared) -> tuple
         case "fetch":
             return _fetched(session, words)[0].columns, []
         case "execute":
-            target = session.statement(words.name())
+            target = _executable(session, words.name())
             await session.describe(target)
             return target.columns, []
         case "declare":
@@ -71,7 +73,7 @@ async def _end(session: Session, words: Words, _: Portal) -> Rows:
     if not commits and words.take("to savepoint", "to"):
         name = words.name()
         words.end()
-        await session.transactions.roll_back_to(name)
+        await session.roll_back_to(name)
         return Rows("ROLLBACK")
     chains, block = words.take("and chain", "and no chain") == "and chain", session.transactions.enter()
     words.end()
@@ -183,15 +185,22 @@ async def _prepare(session: Session, words: Words, _: Portal) -> Rows:
     return Rows("PREPARE")
 
 
-async def _execute(session: Session, words: Words, _: Portal) -> Rows:
-    statement, params = session.statement(name := words.name()), list[str | None]()
-    while words.take(",") if params else words.take("("):
+async def _execute(session: Session, words: Words, portal: Portal) -> Rows:
+    statement, params = _executable(session, name := words.name()), list[str | None]()
+    while (words.take(",") if params else words.take("(")) and _CONSTANT.match(words.peek()):
         params.append(words.value())
     if (params and not words.take(")")) or words.peek():
         raise NotSupported("an argument of EXECUTE that is not a plain constant")
-    if len(params) != len(statement.oids) or statement.command is None or statement.command.kind == OWN:
+    if len(params) != len(statement.oids):
         raise refusal("42601", f'wrong number of parameters for prepared statement "{name}"')
-    return await session.execute(Portal(statement, params), is_alone=False)
+    return await session.execute(Portal(statement, params, is_alone=portal.is_alone and statement.columns is None))
+
+
+def _executable(session: Session, name: str) -> Prepared:
+    statement = session.statement(name)
+    if statement.command is None or statement.command.kind in (OWN, DDL):
+        raise NotSupported("EXECUTE of another statement than a query")
+    return statement
 
 
 async def _deallocate(session: Session, words: Words, _: Portal) -> Rows:
@@ -211,8 +220,10 @@ async def _declare(session: Session, words: Words, declaring: Portal) -> Rows:
     if session.portals.get(name) is not None:
         raise refusal("42P03", f'cursor "{name}" already exists')
     casts = [types.cast_to(each) for each in declaring.statement.oids]
-    cursor = Portal(Prepared(query.with_casts(casts), []), declaring.params, is_held=is_held)
-    cursor.rows = await session.execute(cursor, is_alone=True)
+    cursor = Portal(
+        Prepared(query.with_casts(casts), []), declaring.params, is_held=is_held, is_alone=declaring.is_alone
+    )
+    cursor.rows = await session.execute(cursor)
     await session.keep(name, cursor)
     return Rows("DECLARE CURSOR")
 
@@ -227,11 +238,11 @@ async def _fetch(session: Session, words: Words, _: Portal) -> Rows:
 def _fetched(session: Session, words: Words) -> tuple[Rows, int]:
     """Returns the rows of the cursor that FETCH or MOVE names, and how many it wants."""
     words.take("forward", "next")
-    if words.peek() in ("prior", "first", "last", "absolute", "relative", "backward", "-", "0"):
-        raise NotSupported("a cursor that moves in another direction than forward")
     count = MOST_FETCHED_ROWS if words.take("all") else 1
     if words.peek().isdecimal():
-        count = int(words.next()[:10])
+        count = int(words.next().lstrip("0")[:10] or 0)
+    if not count or words.peek() in ("prior", "first", "last", "absolute", "relative", "backward", "-"):
+        raise NotSupported("a cursor that moves in another direction than forward")
     words.take("from", "in")
     name = _last_name(words)
     if (cursor := session.portals.get(name)) is None or cursor.rows is None:
@@ -249,8 +260,8 @@ async def _close(session: Session, words: Words, _: Portal) -> Rows:
     return Rows("CLOSE CURSOR")
 
 
-async def _copy(session: Session, words: Words, _: Portal) -> Rows:
-    return Rows(f"COPY {await copying.copy(words, session.channel, session.transactions)}")
+async def _copy(session: Session, words: Words, portal: Portal) -> Rows:
+    return Rows(f"COPY {await copying.copy(session, words, portal.is_alone)}")
 
 
 _COMMANDS: dict[str, Callable[[Session, Words, Portal], Awaitable[Rows]]] = {

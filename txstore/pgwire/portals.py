@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -35,19 +36,27 @@ class Prepared:
 @dataclass
 class Portal:
     """`formats` is as in Bind. `rows` is None until the statement has run. A portal that `is_held` outlives its
-    transaction, once that has committed."""
+    transaction, once that has committed. If it `is_alone`, no other statement follows before the end of a block that
+    BEGIN did not open."""
 
     statement: Prepared
     params: list[str | None] = field(default_factory=list)
     formats: list[int] = field(default_factory=list)
     rows: Rows | None = None
     is_held: bool = False
+    is_alone: bool = False
+    made_at: int = field(default_factory=time.monotonic_ns)
     is_new: bool = True  # its transaction is still open
 
     @property
     def size(self) -> int:
-        given = sum([64 + len(each or "") for each in self.params])
+        given = sum([64 + len(each or "") for each in self.params]) + 40 * len(self.formats)
         return self.statement.size + given + (0 if self.rows is None else self.rows.size)
+
+    @property
+    def may_fail_after_running(self) -> bool:
+        """Returns whether the rows may not fit what the client has asked for, or was told."""
+        return self.statement.is_described or len(self.formats) > 1 or any(self.formats)
 
 
 def formats_for(given: Sequence[int], count: int) -> Sequence[int]:

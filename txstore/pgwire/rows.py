@@ -76,7 +76,7 @@ class Rows:
     async def _page(self) -> list[Row]:
         assert self._next_page is not None, "a result with a cursor has more pages"
         page = await self._next_page(self._cursor)
-        self._cursor = page.next
+        self._cursor, self._next_page = page.next, self._next_page if page.next else None
         return page.rows
 
 

@@ -87,6 +87,7 @@ class Server:
             oldest = next(each for each, address in self._strangers.items() if address == greediest)
             del self._strangers[oldest]
             oldest.close()
+            asyncio.get_running_loop().call_soon(self._tasks[oldest].cancel)  # after the task has begun
 
     async def _run(self, channel: Channel) -> None:
         try:

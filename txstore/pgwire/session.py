@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodes.client.aio import Cluster
-from nodes.errors import NotSupported
+from nodes.errors import NotSupported, TooManyRequests
 from nodes.requests import Column
 from txstore.pgwire import commands, functions, messages, own, types
 from txstore.pgwire import settings as names
 from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import DDL, OWN, Command, Words
-from txstore.pgwire.errors import refusal
+from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.transactions import Transactions
 from txstore.pgwire.users import Kept, User
+
+MOST_BYTES = 16 << 20  # of a message
+LONG_BYTES = 20_000
 
 (_SETTING,) = commands.split("SELECT current_setting($1, true)")
 
@@ -29,24 +32,40 @@ class Session:
         self.settings = Settings(user.account.name)
         self.transactions = Transactions(user, self.settings, client, lambda *it: channel.send(messages.notice(*it)))
         self.statements, self.portals = Kept[Prepared](user), Kept[Portal](user)
+        self._message_bytes = 0
 
     async def close(self) -> None:
+        self._release_message()
         self.statements.clear()
         self.portals.clear()
         await self.transactions.roll_back()
 
-    async def execute(self, portal: Portal, is_alone: bool) -> Rows:
-        """Runs the portal's statement. `is_alone` is as in `Transactions.run`."""
+    async def message(self) -> tuple[bytes, bytes]:
+        """Returns the client's next message. A long one counts against the user's memory until the next call."""
+        self._release_message()
+        if LONG_BYTES < (length := await self.channel.next_length()) <= MOST_BYTES:
+            try:
+                self.user.reserve(2 * length)
+            except TooManyRequests as error:
+                raise Fatal(str(error), error.sqlstate) from None
+            self._message_bytes = 2 * length
+        return await self.channel.message(MOST_BYTES)
+
+    def _release_message(self) -> None:
+        self.user.kept_bytes, self._message_bytes = self.user.kept_bytes - self._message_bytes, 0
+
+    async def execute(self, portal: Portal) -> Rows:
+        """Runs the portal's statement."""
         statement, command = portal.statement, portal.statement.command
         assert command is not None, "an empty statement does not run"
         self.refuse_if_failed(command)
-        params = portal.params[: command.count] if len(portal.params) > len(command.marks) else portal.params
+        params = portal.params[: command.count]  # a client may declare more parameters than the text has
         if command.kind == OWN:
             rows = await own.run(self, portal, command)
         elif calls := functions.calls_in(command, params):
             rows = await functions.answer(self, calls)
         else:
-            rows = await self.transactions.run(command, params, is_alone)
+            rows = await self.transactions.run(command, params, portal.is_alone)
         if statement.is_described and command.kind != OWN and _oids(rows.columns) != _oids(statement.columns):
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
         return rows
@@ -85,6 +104,12 @@ class Session:
                 portal.is_new = False
         return is_committed
 
+    async def roll_back_to(self, name: str) -> None:
+        since = await self.transactions.roll_back_to(name)
+        for each, portal in self.portals:
+            if portal.made_at > since:
+                self.portals.drop(each)
+
     def statement(self, name: str) -> Prepared:
         if (found := self.statements.get(name)) is None:
             raise refusal("26000", f'prepared statement "{name:.80}" does not exist')
@@ -98,14 +123,14 @@ class Session:
     async def keep(self, name: str, portal: Portal) -> None:
         """Keeps a portal whose rows the client will fetch later."""
         block = self.transactions.block
-        if portal.rows is not None and block is not None and block.open is not None:
+        if portal.rows is not None and (portal.rows.tag == "FETCH" or (block is not None and block.open is not None)):
             await portal.rows.load()
         self.portals.put(name, portal, portal.size)
 
     def set(self, name: str, value: str | None, is_local: bool) -> None:
         self.transactions.enter()
         if name == "transaction_read_only":
-            self.transactions.set_read_only(value in ("on", "true"))
+            self.transactions.set_read_only(names.is_on(name, value or "off"))
             return
         self.settings.set(name, value, is_local)
         if name in (names.AS_OF, names.STALENESS) and self.settings[name] not in ("", "0"):

@@ -42,14 +42,20 @@ def _switch(text: str) -> str:
     return _SWITCHES[text.lower()]
 
 
-def milliseconds(text: str) -> int:
+def is_on(name: str, text: str) -> bool:
+    if text.lower() not in _SWITCHES:
+        raise refusal("22023", f'parameter "{name}" requires a Boolean value')
+    return _switch(text) == "on"
+
+
+def _milliseconds(text: str) -> int:
     if (found := re.fullmatch(r" *(\d{1,10}) *([a-z]*) *", text, re.ASCII)) is None:
         raise ValueError(text)
     return int(found[1]) * _UNITS_MS[found[2]]
 
 
 def _duration(most_ms: int, text: str) -> str:
-    return str(min(milliseconds(text), most_ms))
+    return str(min(_milliseconds(text), most_ms))
 
 
 def _search_path(text: str) -> str:

@@ -24,7 +24,7 @@ USER_AT_ADDRESS, ADDRESS = Limit(10, 60), Limit(100, 60)
 
 _VERSION, _CANCEL, _TLS, _GSS = 3 << 16, 80877102, 80877103, 80877104
 _OK, _SASL, _CHALLENGE, _FINAL = 0, 10, 11, 12
-_OPTION = re.compile(r"(?:-c\s*|--)([^=\s]+)=((?:\\.|[^\\\s])*+)\s*")
+_OPTION = re.compile(r"(?:-c\s*+|--)([^=\s]++)=((?:\\.|[^\\\s])*+)\s*+")
 
 
 class Cancellation(NamedTuple):
@@ -61,14 +61,16 @@ async def first_words(channel: Channel, tls: Tls | None) -> dict[str, str] | Can
 async def log_in(channel: Channel, parameters: dict[str, str], tls: Tls | None) -> Account:
     """Raises Fatal unless the client knows the password of a user who may read."""
     name = parameters.get("user", "")[:200]
-    account = await users.in_thread(lambda: users.look_up(username=name))
+    account = await users.in_thread(users.LOG_INS, lambda: users.look_up(username=name))
     binding = tls.binding if tls is not None and channel.is_encrypted else b""
     exchange = scram.Exchange(name, account and account.verifier, binding)
     try:
         mechanisms = [scram.BOUND, scram.PLAIN] if binding else [scram.PLAIN]
         first = Fields(await _ask(channel, _SASL, messages.strings(*mechanisms, "")))
         final = await _ask(channel, _CHALLENGE, exchange.challenge(first.string(), first.cell() or b""))
-        proof = await users.in_thread(lambda: _counted(exchange, final, name, caller_at(channel.address)))
+        proof = await users.in_thread(
+            users.LOG_INS, lambda: _counted(exchange, final, name, caller_at(channel.address))
+        )
     except ValueError as error:
         raise Fatal(str(error)) from None
     if proof is None or account is None:
@@ -103,7 +105,7 @@ def _counted(exchange: scram.Exchange, final: bytes, name: str, address: str) ->
 def settings_in(parameters: dict[str, str]) -> dict[str, str]:
     """Returns the settings among the client's parameters, including those in `options`."""
     options = parameters.get("options", "").strip()
-    if _OPTION.sub("", options):
+    if not re.fullmatch(f"(?:{_OPTION.pattern})*+", options):
         raise Fatal("options may only have settings, as in -c name=value", "42601")
     found = {name.replace("-", "_"): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)}
     found |= {name: value for name, value in parameters.items() if name not in ("user", "database", "options")}

@@ -13,6 +13,7 @@ DDL and queries of the system catalogs are always requests of their own.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -44,6 +45,7 @@ class Savepoint:
     name: str
     settings: Saved
     number: int = -1
+    made_at: int = field(default_factory=time.monotonic_ns)
 
 
 @dataclass
@@ -54,6 +56,7 @@ class Block:
     settings: Saved
     is_read_only: bool
     is_explicit: bool = False
+    has_mode: bool = False  # the client has chosen `is_read_only`
     is_failed: bool = False
     has_written: bool = False
     has_changed_schema: bool = False
@@ -70,6 +73,7 @@ class Transactions:
         self, user: User, settings: Settings, client: Callable[[], Cluster], warn: Callable[[str, str, str], None]
     ) -> None:
         self.block: Block | None = None
+        self.is_partly_committed = False  # DDL has done that to the current block, or to the one that has just ended
         self.client, self.warn = client, warn
         self.interrupts = Interrupts(client)
         self._user, self._settings = user, settings
@@ -83,7 +87,8 @@ class Transactions:
         return (await self._one_shot(request, [command])).results[0]
 
     async def run(self, command: Command, params: Params, is_alone: bool) -> Rows:
-        """If it `is_alone`, no other statement follows before the end of a block that BEGIN did not open."""
+        """`is_alone` is as in `Portal`."""
+        self._user.reserve(0)
         statement, block = Statement(command.sql, list(params), as_text=True), self.block
         if command.kind != READ:
             self.refuse_if_read_only(command)
@@ -113,7 +118,9 @@ class Transactions:
     def has_begun(self) -> bool:
         """Returns whether BEGIN or an earlier statement binds the next one to the block."""
         block = self.block
-        return block is not None and bool(block.is_explicit or block.open or block.snapshot or block.loss)
+        return block is not None and bool(
+            block.is_explicit or block.has_mode or block.open or block.snapshot or block.loss
+        )
 
     async def _alone(self, block: Block, command: Command, statement: Statement) -> Result:
         """A first read chooses the snapshot of the block, and of its own further pages."""
@@ -154,6 +161,7 @@ class Transactions:
             raise commands[max(0, min(error.info.statement, len(commands) - 1))].located(error) from None
 
     async def _within(self, block: Block, command: Command, statement: Statement) -> Result:
+        self.require_writer()  # the user may have lost that right since BEGIN
         if self._settings[names.KEY] and command.kind == WRITE:
             hint = "Send its statements in one query, without BEGIN."
             raise refusal("0A000", f"{names.KEY} does not apply to an interactive transaction", hint)
@@ -211,6 +219,7 @@ class Transactions:
             hint = f"Commit first, or SET {names.COMMITS_BEFORE_DDL} = on."
             raise refusal("25001", "a schema change cannot follow a write or a savepoint in its transaction", hint)
         await self._commit(block)
+        self.is_partly_committed = True
         if block.is_explicit and not block.has_changed_schema:
             self.warn("NOTICE", "00000", "a schema change commits at once, and ROLLBACK does not undo it")
         block.has_changed_schema, block.has_written = True, False
@@ -222,21 +231,21 @@ class Transactions:
     def enter(self) -> Block:
         """Returns the block, which it opens if necessary."""
         if self.block is None:
-            self.block = Block(self._settings.saved(), self._is_read_only())
+            self.block, self.is_partly_committed = Block(self._settings.saved(), self._is_read_only()), False
         elif not self.has_begun:
             self.block.is_read_only = self._is_read_only()
         return self.block
 
     def set_read_only(self, is_read_only: bool) -> None:
         block = self.enter()
-        if block.is_read_only != is_read_only and (block.open or block.snapshot):
+        if block.is_read_only != is_read_only and (block.open or block.snapshot or block.savepoints):
             raise refusal("25001", "transaction read-write mode must be set before any query")
-        block.is_read_only = is_read_only or not self._user.account.may_write
+        block.is_read_only, block.has_mode = is_read_only or not self._user.account.may_write, True
 
     def reads_past_now(self) -> None:
         """Makes the block read-only, after a setting has chosen its snapshot."""
-        if self.block is not None and (self.block.open or self.block.snapshot):
-            raise refusal("25001", "the snapshot must be chosen before any query of the transaction")
+        if self.block is not None and (self.block.open or self.block.snapshot or self.block.savepoints):
+            raise refusal("25001", "the snapshot must be chosen before any query or savepoint of the transaction")
         if self.block is not None:
             self.block.is_read_only = True
 
@@ -260,6 +269,7 @@ class Transactions:
         if block.open is None:
             return
         try:
+            self.require_writer()
             self._settings.facts[names.LAST_TRANSACTION] = (await block.open.commit()).id
         except StoreError as error:
             self._age = str(error.info.detail.get("age", ""))
@@ -296,7 +306,8 @@ class Transactions:
         block = self._explicit("RELEASE SAVEPOINT")
         del block.savepoints[_place(block, name) :]
 
-    async def roll_back_to(self, name: str) -> None:
+    async def roll_back_to(self, name: str) -> int:
+        """Returns the time at which the savepoint was made."""
         block = self._explicit("ROLLBACK TO SAVEPOINT")
         del block.savepoints[_place(block, name) + 1 :]
         if block.loss is not None:
@@ -306,6 +317,7 @@ class Transactions:
             await block.open.rollback_to(str(savepoint.number))
         self._settings.restore(savepoint.settings)
         block.is_failed = False
+        return savepoint.made_at
 
     def _explicit(self, command: str) -> Block:
         if self.block is None or not self.block.is_explicit:

@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Generic, NamedTuple, TypeVar
 
 from django.contrib.auth.models import User as DjangoUser
@@ -22,12 +23,14 @@ from txstore.pgwire.errors import Fatal
 CHECK_EVERY_S = 5.0
 MOST_CONNECTIONS = 1_000
 MOST_REQUESTS = 64  # more statements outside transactions wait, so that they cannot take all connections to the nodes
-MOST_KEPT_BYTES = 256 << 20  # for prepared statements, and for rows that cursors have not delivered yet
+MOST_KEPT_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
 ENTRY_BYTES = 1_000
 
 T = TypeVar("T")
 
-_thread = ThreadPoolExecutor(1, "looks up users")
+# Strangers can keep the first thread busy, so the checks of open sessions have their own.
+LOG_INS, _CHECKS = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
+_PARSING = ThreadPoolExecutor(2, "parses")
 
 
 class Account(NamedTuple):
@@ -38,9 +41,9 @@ class Account(NamedTuple):
     verifier: scram.Verifier | None
 
 
-async def in_thread(function: Callable[[], T]) -> T:
+async def in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
     """Runs a function that may use Django's database or cache. Raises Unavailable."""
-    return await asyncio.get_running_loop().run_in_executor(_thread, _guarded, function)
+    return await asyncio.get_running_loop().run_in_executor(thread, _guarded, function)
 
 
 def _guarded(function: Callable[[], T]) -> T:
@@ -67,7 +70,7 @@ class User:
         self.connections = self.kept_bytes = 0
         self.requests = asyncio.Semaphore(MOST_REQUESTS)
         self._checked_at = time.monotonic()
-        self._checking = asyncio.Lock()
+        self._checking, self._parsing = asyncio.Lock(), asyncio.Lock()
 
     def update(self, account: Account) -> None:
         self.account, self._checked_at = account, time.monotonic()
@@ -77,17 +80,31 @@ class User:
         if time.monotonic() > self._checked_at + CHECK_EVERY_S:
             async with self._checking:
                 if time.monotonic() > self._checked_at + CHECK_EVERY_S:
-                    found = await in_thread(lambda: look_up(pk=self.account.id))
+                    found = await in_thread(_CHECKS, lambda: look_up(pk=self.account.id))
                     self.update(found or self.account._replace(may_read=False, may_write=False))
         if not self.account.may_read:
             raise Fatal(f'the user "{self.account.name}" may not read the store any more', "28000")
 
+    async def parse(self, function: Callable[[], T]) -> T:
+        """Runs long work in a thread, so that other connections go on. A user has one such work at a time."""
+        async with self._parsing:
+            return await asyncio.get_running_loop().run_in_executor(_PARSING, function)
+
     def reserve(self, size: int) -> None:
-        """Counts memory that the user holds between statements. Raises TooManyRequests."""
+        """Counts memory that the user holds. Raises TooManyRequests."""
         if self.kept_bytes + size > MOST_KEPT_BYTES:
-            words = f"this user's prepared statements and cursors have over {MOST_KEPT_BYTES >> 20} MiB"
+            words = f"this user's prepared statements, cursors and unread results have over {MOST_KEPT_BYTES >> 20} MiB"
             raise TooManyRequests(f"{words}: close some, or read many rows in a READ ONLY transaction")
         self.kept_bytes += size
+
+    @contextmanager
+    def holding(self, size: int) -> Iterator[None]:
+        """Counts memory that cannot be refused any more. The user's next statements are refused instead."""
+        self.kept_bytes += size
+        try:
+            yield
+        finally:
+            self.kept_bytes -= size
 
 
 class Kept(Generic[T]):
