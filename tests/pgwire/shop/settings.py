@@ -1,0 +1,37 @@
+"""Configures the project from the variables that test_tools.py sets."""
+
+import os
+
+DATABASES = {
+    "default": {
+        "ENGINE": "txstore.backend",
+        "PORT": os.environ["SHOP_PORT"],
+        "USER": "admin",
+        "PASSWORD": os.environ["SHOP_PASSWORD"],
+    }
+}
+INSTALLED_APPS = [
+    *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "sessions", "messages")),
+    "tests.pgwire.shop",
+]
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+_PROCESSORS = [
+    "django.template.context_processors.request",
+    "django.contrib.auth.context_processors.auth",
+    "django.contrib.messages.context_processors.messages",
+]
+TEMPLATES = [
+    {
+        "BACKEND": "django.template.backends.django.DjangoTemplates",
+        "APP_DIRS": True,
+        "OPTIONS": {"context_processors": _PROCESSORS},
+    }
+]
+ROOT_URLCONF = "tests.pgwire.shop.urls"
+STATIC_URL = "static/"
+SECRET_KEY = "only for tests"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

@@ -1,0 +1,207 @@
+"""Tests who gets in, what they may do, and that malformed or greedy clients hurt nobody."""
+
+from __future__ import annotations
+
+import datetime
+import socket
+import struct
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from random import Random, randrange
+from typing import Any
+
+import psycopg
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from psycopg import errors
+
+from tests.e2e.cluster import HOST, free_ports
+from tests.e2e.test_supervisor import eventually
+from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query, startup
+from tests.pgwire.site import PASSWORD, WAIT_S, SqlServer
+from txstore.pgwire import startup as limits
+from txstore.pgwire.messages import framed, strings
+from txstore.pgwire.server import MOST_STRANGERS
+
+ROUNDS = 3_000
+SAMPLES = [
+    "BEGIN ISOLATION LEVEL SERIALIZABLE, READ ONLY", "ROLLBACK TO SAVEPOINT a", "SAVEPOINT a", "COMMIT AND CHAIN",
+    "SET LOCAL a.b TO E'x\\n', -1.5", "SHOW TIME ZONE", "RESET ALL", "PREPARE p (int, numeric(1)) AS SELECT $1",
+    "EXECUTE p (1, 'x')", "DECLARE c CURSOR WITH HOLD FOR SELECT 1", "FETCH FORWARD 2 FROM c", "CLOSE c", "ROLLBACK",
+    "COPY (SELECT 1) TO STDOUT (FORMAT csv, QUOTE '^')", "SELECT set_config('a', $1, true), current_user AS \"u\"",
+]  # fmt: skip
+
+
+@pytest.fixture(scope="module", autouse=True)
+def users(server: SqlServer) -> None:
+    server.add_users()
+    with server.connect() as admin:
+        admin.execute("CREATE TABLE t (id serial PRIMARY KEY)")
+        admin.execute("INSERT INTO t DEFAULT VALUES")
+
+
+def refusal(server: SqlServer, user: str, **options: Any) -> str:
+    with pytest.raises(psycopg.OperationalError) as caught:
+        server.connect(user, **options)
+    return str(caught.value)
+
+
+def test_a_wrong_password_and_an_unknown_user_look_alike(server: SqlServer) -> None:
+    wrong, unknown = refusal(server, "reader", password="x"), refusal(server, "unknown")
+    assert "password authentication failed" in wrong
+    assert wrong.replace("reader", "unknown") == unknown
+
+
+def test_a_user_needs_a_group_and_the_right_database(server: SqlServer) -> None:
+    assert "may not read the store" in refusal(server, "nobody")
+    assert 'database "postgres" does not exist' in refusal(server, "reader", dbname="postgres")
+
+
+def test_guessing_is_limited_and_others_still_get_in(server: SqlServer) -> None:
+    told = [refusal(server, "guessed", password="x") for _ in range(limits.USER_AT_ADDRESS.most + 1)]
+    assert ["too many wrong passwords" in each for each in told[-2:]] == [False, True]
+    server.connect("reader").close()
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "DELETE FROM t", "DROP TABLE t", "SELECT nextval('t_id_seq')", "SELECT * FROM t FOR UPDATE",
+        "BEGIN READ WRITE; SELECT setval('t_id_seq', 9)", "(WITH d AS (DELETE FROM t RETURNING 1) TABLE d)",
+        "SELECT 1; SELECT * FROM t FOR SHARE", "COPY t FROM STDIN", "SELECT txstore.fence('x')",
+        "SELECT setval(pg_get_serial_sequence('t', 'id'), 9)",
+    ],
+)  # fmt: skip
+def test_a_reader_can_neither_write_nor_lock(server: SqlServer, sql: str) -> None:
+    with server.connect("reader") as reader:
+        with pytest.raises((errors.InsufficientPrivilege, errors.ReadOnlySqlTransaction)):
+            reader.execute(sql)
+        reader.execute("ROLLBACK")
+        assert reader.execute("SELECT id, last_value FROM t, t_id_seq").fetchall() == [(1, 1)]
+
+
+def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
+    def is_refused(connection: psycopg.Connection[Any], sql: str) -> bool:
+        with suppress(psycopg.Error):
+            return not connection.execute(sql)
+        return True
+
+    writer = "from django.contrib.auth.models import *; user = User.objects.get(username='writer');"
+    with server.connect("writer") as early, server.connect("writer") as probe:
+        early.execute("BEGIN")
+        server.shell(f"{writer} user.groups.set(Group.objects.filter(name='readers'))")
+        eventually(lambda: is_refused(probe, "DELETE FROM t WHERE false"), WAIT_S)
+        assert is_refused(early, "SELECT * FROM t FOR UPDATE")
+        early.execute("ROLLBACK")
+        server.shell(f"{writer} user.groups.clear(); user.set_password('new'); user.save()")
+        eventually(lambda: is_refused(probe, "SELECT 1") and probe.closed, WAIT_S)
+    assert "password authentication failed" in refusal(server, "writer", password=PASSWORD)
+    assert "may not read" in refusal(server, "writer", password="new")
+
+
+def test_tls_binds_the_password_to_the_certificate(server: SqlServer, tmp_path: Path) -> None:
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=localhost")
+    now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day).sign(
+        key, hashes.SHA384()
+    )
+    pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    file = tmp_path / "both.pem"
+    file.write_bytes(certificate.public_bytes(pem) + key.private_bytes(pem, form, serialization.NoEncryption()))
+    assert "server does not support SSL" in refusal(server, "reader", sslmode="require")
+    with SqlServer(server.cluster, TXSTORE_SQL_CERTIFICATE=str(file), TXSTORE_SQL_KEY=str(file)) as secure:
+        strict = {"sslmode": "verify-ca", "sslrootcert": str(file), "channel_binding": "require"}
+        with secure.connect("reader", **strict) as reader:
+            assert reader.execute("SELECT repeat('x', 1000000), %s", ["y" * 1_000_000]).fetchone()[1][-1] == "y"
+        with socket.create_connection((HOST, secure.port), WAIT_S) as injected:
+            injected.sendall(struct.pack(">II", 8, 80877103) + startup(user="reader"))
+            assert b"unencrypted data" in injected.recv(1_000)
+
+
+def test_libpq_goes_on_to_the_next_host(server: SqlServer) -> None:
+    hosts = {"host": f"{HOST},{HOST}", "port": f"{free_ports(1)[0]},{server.port}"}
+    with server.connect(**hosts, target_session_attrs="read-write", options="-c statement_timeout=5s") as connection:
+        assert connection.execute("SHOW statement_timeout").fetchone() == ("5000",)
+
+
+def test_silent_strangers_cannot_keep_others_out(server: SqlServer) -> None:
+    with ExitStack() as stack:
+        strangers = [
+            stack.enter_context(socket.create_connection((HOST, server.port), WAIT_S, ("127.0.0.9", 0)))
+            for _ in range(MOST_STRANGERS + 10)
+        ]
+        server.connect("reader").close()
+        for each in strangers:
+            with suppress(ConnectionResetError):
+                assert each.recv(1) == b""
+
+
+def mutated(random: Random, message: bytes) -> bytes:
+    """Changes the body, so that the server still finds the next message."""
+    body = bytearray(message[5:])
+    for _ in range(random.randrange(3)):
+        at = random.randrange(len(body) + 1)
+        body[at : at + random.randrange(3)] = random.choice([b"", random.randbytes(1), b"(", b"'", b" ", b"\xff\xff"])
+    return framed(message[:1], bytes(body))
+
+
+def test_malformed_messages_do_not_log_in(server: SqlServer) -> None:
+    random, first = Random(seed := randrange(10**9)), b"n,,n=,r=abc"
+    print("seed", seed)
+    for _ in range(ROUNDS // 10):
+        start = mutated(random, b"-" + startup(user="unknown", database="txstore"))[1:]
+        answer = framed(b"p", strings("SCRAM-SHA-256") + struct.pack(">I", len(first)) + first)
+        rest = [answer, framed(b"p", b"c=biws,r=abc,p=" + b"A" * 43 + b"="), query("SELECT 1")]
+        with socket.create_connection((HOST, server.port), WAIT_S) as stranger, suppress(ConnectionError):
+            stranger.sendall(start + b"".join(mutated(random, each) for each in rest))
+            heard = stranger.makefile("rb").read()
+            assert framed(b"R", bytes(4)) not in heard
+    assert server.log.read_text() == ""
+
+
+def test_malformed_messages_of_a_user_get_errors(server: SqlServer) -> None:
+    random = Random(seed := randrange(10**9))
+    print("seed", seed)
+    binary = struct.pack(">HHHI", 1, 1, 1, 12)
+    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+        for _ in range(ROUNDS):
+            sql, oid = random.choice(SAMPLES), random.choice([1700, 1231, 1266, 3904, 869, 1184, 1186, 3802, 0])
+            value = bytes(random.choice([0, 0, 0, 1, 255]) for _ in range(12))
+            binding = random.choice([bind(), bind(b"1"), framed(b"B", b"\0\0" + binary + value + b"\0\0")])
+            steps = [
+                parse(sql, "", *[oid] * random.randrange(2)),
+                describe("S"),
+                binding,
+                describe("P"),
+                execute("", 1),
+            ]
+            sent = [query(sql)] if random.random() < 0.5 else steps
+            sent = [mutated(random, each) if random.random() < 1.5 / len(sent) else each for each in sent]
+            assert raw.ask(*sent, *[SYNC] * (len(sent) > 1))[-1].startswith("Z"), (sent, server.log.read_text())
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        [query(f"PREPARE p ({'x' * 300_000}) AS SELECT {'$1,' * 20_000}1")],
+        [
+            parse(f"SET application_name = {'$1,' * 10_000}1"),
+            bind(bytes(1_000_000).replace(b"\0", b"x")),
+            execute(),
+            SYNC,
+        ],
+        [query(f"COPY (SELECT NULL) TO STDOUT (NULL '{'x' * 100_000}')")],
+        [query("BEGIN; DECLARE c CURSOR FOR TABLE t; FETCH 00 c")],
+        [query(f"SET {',' * 100_000}")],
+        [parse("EXECUTE a", "a"), describe("S", "a"), SYNC],
+        [parse("SELECT $1"), *(bind(b"x", portal=str(number), results=(0,) * 60_000) for number in range(120)), SYNC],
+    ],
+    ids=["casts", "repeats", "null", "fetch", "tokens", "recursion", "portals"],
+)
+def test_small_messages_cannot_take_much_memory(server: SqlServer, sent: list[bytes]) -> None:
+    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+        assert any(each.startswith("E") for each in raw.ask(*sent))
+    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+        assert raw.ask(query("SELECT 1"))[-2:] == ["C b'SELECT 1\\x00'", "Z b'I'"]

@@ -1,0 +1,155 @@
+"""Uses the store with PostgreSQL's own programs, with other drivers, and with Django."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import os
+import subprocess
+import sys
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+import psycopg
+import psycopg2
+import sqlalchemy
+from sqlalchemy import orm
+
+from nodes.mirror.server import installation
+from tests.e2e.cluster import ROOT
+from tests.pgwire.site import WAIT_S, SqlServer
+
+SHOP = """
+CREATE SCHEMA shop;
+CREATE TYPE shop.mood AS ENUM ('fine', 'cross');
+CREATE TABLE shop.customers (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, email varchar(80) NOT NULL UNIQUE, mood shop.mood, notes jsonb
+);
+CREATE TABLE shop.orders (
+    id serial PRIMARY KEY, customer bigint REFERENCES shop.customers ON DELETE CASCADE, tags text[], picture bytea,
+    price numeric(10, 2) CHECK (price >= 0), doubled numeric GENERATED ALWAYS AS (2 * price) STORED, at timestamptz
+);
+CREATE INDEX ON shop.orders (customer, at);
+CREATE VIEW shop.totals AS SELECT customer, sum(price) FROM shop.orders GROUP BY 1;
+COMMENT ON TABLE shop.orders IS 'what was sold';
+INSERT INTO shop.customers (email, mood, notes)
+    SELECT n || E'\\t\\\\@example.com', 'fine', jsonb_build_object('n', n) FROM generate_series(1, 50) AS n;
+INSERT INTO shop.orders (customer, tags, picture, price, at)
+    SELECT 1 + n % 50, ARRAY['a b', NULL], '\\x00ff', n / 7.0, '2020-01-02' FROM generate_series(1, 500) AS n;
+"""
+
+
+def run(program: str, *arguments: str, env: dict[str, str] | None = None, given: str = "") -> str:
+    command = [installation() / program, *arguments]
+    ended = subprocess.run(command, env=env, input=given, capture_output=True, text=True, timeout=3 * WAIT_S)
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
+
+
+def test_psql_describes_a_table(server: SqlServer) -> None:
+    script = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (a int REFERENCES a, t text);\n\\d b\n\\dt\n"
+    shown = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=script)
+    assert '"b_a_fkey" FOREIGN KEY (a) REFERENCES a(id)' in shown
+    assert "trigger" not in shown
+    assert "txstore_tables" not in shown
+
+
+def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: str, tmp_path: Path) -> None:
+    def dump(*source: str, env: dict[str, str] | None = None) -> list[str]:
+        text = run("pg_dump", "--no-owner", "--no-acl", "--schema=shop", *source, env=env)
+        return [line for line in text.splitlines() if not line.startswith(("--", "\\restrict", "\\unrestrict"))]
+
+    archive, store = str(tmp_path / "shop.dump"), server.environment()
+    with psycopg.connect(postgres, autocommit=True) as admin:
+        for name in ("before_moving", "after_moving"):
+            admin.execute(f"CREATE DATABASE {name}")
+    before, after = f"{postgres} dbname=before_moving", f"{postgres} dbname=after_moving"
+    run("psql", "-v", "ON_ERROR_STOP=1", before, given=SHOP)
+    run("pg_dump", "--format=custom", "--file", archive, before)
+    run("pg_restore", "--no-owner", "--no-acl", "--exit-on-error", "--dbname=txstore", archive, env=store)
+    script = [line for line in dump(env=store) if "transaction_timeout" not in line]  # the peer is of version 15
+    run("psql", "-v", "ON_ERROR_STOP=1", after, given="\n".join(script))
+    assert sorted(dump(after)) == sorted(dump(before))
+
+
+def test_psycopg_has_pipelines_and_cursors_on_the_server(server: SqlServer) -> None:
+    async def work() -> list[Any]:
+        async with await psycopg.AsyncConnection.connect(**server.options()) as connection:
+            await connection.execute("CREATE TABLE numbers (n int PRIMARY KEY)")
+            await connection.cursor().executemany("INSERT INTO numbers VALUES (%s)", [[n] for n in range(30)])
+            async with connection.cursor("named") as cursor:
+                await cursor.execute("SELECT n FROM numbers WHERE n >= %s ORDER BY n", [5], binary=True)
+                cursor.itersize = 10
+                return [n async for (n,) in cursor]
+
+    assert asyncio.run(work()) == list(range(5, 30))
+
+
+def test_psycopg2_writes_and_reads(server: SqlServer) -> None:
+    row = (1, Decimal("1.50"), datetime.date(2020, 1, 2), ["a"])
+    connection = psycopg2.connect(**server.options())
+    with connection, connection.cursor() as cursor:
+        cursor.execute("CREATE TABLE two (id int PRIMARY KEY, price numeric, day date, tags text[])")
+        cursor.execute("INSERT INTO two VALUES (%s, %s, %s, %s)", row)
+    with connection, connection.cursor("named") as cursor:
+        cursor.execute("TABLE two")
+        assert cursor.fetchall() == [row]
+    connection.close()
+
+
+def test_asyncpg_has_a_pool_and_copies_records(server: SqlServer) -> None:
+    rows = [(1, Decimal("1.50"), datetime.timedelta(days=1), [1, None]), (2, None, None, [])]
+
+    async def work() -> list[Any]:
+        options = server.options()
+        async with asyncpg.create_pool(database=options.pop("dbname"), **options, min_size=1) as pool:
+            await pool.execute("CREATE TABLE three (id int PRIMARY KEY, price numeric, span interval, ns int[])")
+            await pool.copy_records_to_table("three", records=rows[:1])
+            assert await pool.fetchval("INSERT INTO three VALUES ($1, $2, $3, $4) RETURNING id", *rows[1]) == 2
+            async with pool.acquire() as connection, connection.transaction():
+                cursor = connection.cursor("SELECT * FROM three WHERE id = ANY($1) ORDER BY id", [1, 2], prefetch=1)
+                return [tuple(each) async for each in cursor]
+
+    assert asyncio.run(work()) == rows
+
+
+def test_sqlalchemys_orm_creates_writes_and_reflects(server: SqlServer) -> None:
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Person(Base):
+        __tablename__ = "people"
+        id = orm.mapped_column(sqlalchemy.Integer, primary_key=True)
+        name = orm.mapped_column(sqlalchemy.String(20), index=True)
+
+    engine = sqlalchemy.create_engine("postgresql+psycopg://", connect_args=server.options())
+    Base.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        session.add_all([Person(name="Ada"), Person(name="Bob")])
+        session.commit()
+        assert session.scalars(sqlalchemy.select(Person.name).order_by(Person.id)).all() == ["Ada", "Bob"]
+    reflected = sqlalchemy.Table("people", sqlalchemy.MetaData(), autoload_with=engine)
+    assert (reflected.c.name.type.length, [each.name for each in reflected.indexes]) == (20, ["ix_people_name"])
+    engine.dispose()
+
+
+def manage(*arguments: str, **variables: str) -> str:
+    """Runs a command of the Django project in the folder `shop`."""
+    command = [sys.executable, "-m", "django", *arguments]
+    environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.pgwire.shop.settings", **variables}
+    ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=4 * WAIT_S)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended.stdout + ended.stderr
+
+
+def test_django_migrates_inspects_and_dumps(server: SqlServer) -> None:
+    where = {"SHOP_PORT": str(server.port), "SHOP_PASSWORD": server.web.password}
+    manage("migrate", "--run-syncdb", **where)
+    assert "price = models.DecimalField(max_digits=10, decimal_places=2)" in manage("inspectdb", "shop_line", **where)
+    assert '"codename": "add_line"' in manage("dumpdata", "auth.permission", **where)
+
+
+def test_djangos_tests_get_a_cluster_of_their_own() -> None:
+    assert "Ran 5 tests" in manage("test", "tests.pgwire.shop.cases", SHOP_PORT="1", SHOP_PASSWORD="")

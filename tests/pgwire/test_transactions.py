@@ -1,0 +1,214 @@
+"""Tests what the SQL server does differently from PostgreSQL, and what it does when something goes wrong."""
+
+from __future__ import annotations
+
+import itertools
+import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from random import Random
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import errors
+
+from nodes.errors import OutcomeUnknown
+from tests.e2e.test_supervisor import eventually
+from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query
+from tests.pgwire.site import WAIT_S, SqlServer
+from txstore.pgwire.errors import fields_of
+
+Connection = psycopg.Connection[Any]
+
+_numbers = itertools.count()
+
+
+@pytest.fixture
+def table(connection: Connection) -> str:
+    name = f"accounts{next(_numbers)}"
+    connection.execute(f"CREATE TABLE {name} (id int PRIMARY KEY, balance int NOT NULL)")
+    connection.execute(f"INSERT INTO {name} SELECT n, 100 FROM generate_series(1, 10) AS n")
+    return name
+
+
+def one(connection: Connection, sql: str, *params: Any) -> Any:
+    return connection.execute(sql, params or None).fetchone()[0]
+
+
+def is_running(server: SqlServer, words: str) -> Callable[[], bool]:
+    def look() -> bool:
+        with server.cluster.client() as client:
+            return words in str(client.running().running)
+
+    return look
+
+
+def test_a_parameter_of_a_declared_type_still_finds_its_row_by_key(connection: Connection, table: str) -> None:
+    plan = connection.execute(f"EXPLAIN SELECT balance FROM {table} WHERE id = %s", [3]).fetchall()
+    assert plan[0][0].startswith("The shards run the SELECT")
+    assert len(plan) == 2, "only one shard is asked"
+
+
+def test_a_read_only_transaction_reads_one_snapshot_without_locks(server: SqlServer, connection, table: str) -> None:
+    with server.connect() as other:
+        connection.execute("BEGIN READ ONLY")
+        assert one(connection, f"SELECT balance FROM {table} WHERE id = 1") == 100
+        other.execute(f"UPDATE {table} SET balance = 0")
+        assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
+        connection.execute("COMMIT")
+        assert one(connection, f"SELECT sum(balance) FROM {table}") == 0
+
+
+def test_the_loser_of_a_conflict_gets_40001(server: SqlServer, connection: Connection, table: str) -> None:
+    with server.connect() as younger:
+        for each in (connection, younger):
+            each.execute(f"BEGIN; SELECT sum(balance) FROM {table}")
+        connection.execute(f"UPDATE {table} SET balance = 0 WHERE id = 1; COMMIT")
+        with pytest.raises(errors.SerializationFailure):
+            younger.execute(f"UPDATE {table} SET balance = 0 WHERE id = 2; COMMIT")
+        younger.execute("ROLLBACK")
+    assert one(connection, f"SELECT sum(balance) FROM {table}") == 900
+
+
+def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Connection, table: str) -> None:
+    """Each answer must be true: a transfer is in the ledger exactly if its client learns that it committed."""
+    connection.execute(f"CREATE TABLE {table}_ledger (id uuid PRIMARY KEY)")
+    committed, is_over = set[uuid.UUID](), []
+
+    def transfer(seed: int) -> None:
+        with server.connect() as own:
+            random = Random(seed)
+            while not is_over:
+                id, (source, target) = uuid.uuid4(), random.sample(range(1, 11), 2)
+                try:
+                    with own.transaction():
+                        own.execute(f"UPDATE {table} SET balance = balance - 1 WHERE id = %s", [source])
+                        own.execute(f"UPDATE {table} SET balance = balance + 1 WHERE id = %s", [target])
+                        own.execute(f"INSERT INTO {table}_ledger VALUES (%s)", [id])
+                except errors.SerializationFailure:
+                    continue
+                committed.add(id)
+
+    with ThreadPoolExecutor(4) as pool:
+        workers = [pool.submit(transfer, seed) for seed in range(4)]
+        try:
+            for node in (*server.cluster.numbers, 0):
+                wanted = len(committed) + 20
+                eventually(lambda n=wanted: len(committed) > n or any(each.done() for each in workers), WAIT_S)
+                if node:
+                    server.cluster.kill(node)
+                    server.cluster.wait_ended(node)
+                    server.cluster.wait_ready(WAIT_S, caught_up=True)
+        finally:
+            is_over.append(True)
+        for each in workers:
+            each.result()
+    assert {id for (id,) in connection.execute(f"TABLE {table}_ledger")} == committed
+    assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
+
+
+def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None:
+    fields = fields_of(OutcomeUnknown("the answer was lost", transaction="t1", retryable=True), False)
+    assert (fields["C"], "txstore.fate('t1')" in fields["H"]) == ("08007", True)
+
+
+def test_the_last_transaction_has_a_fate_and_its_past_can_be_read(connection: Connection, table: str) -> None:
+    before = one(connection, "SELECT clock_timestamp()")
+    first = one(connection, "SHOW txstore.last_transaction")
+    assert connection.execute("SELECT txstore.fate(%s)", [first], prepare=True).fetchall() == [("committed",)]
+    eventually(lambda: one(connection, "SELECT now() > %s + interval '2 s'", before), WAIT_S)
+    connection.execute(f"DELETE FROM {table}")
+    assert one(connection, "SHOW txstore.last_transaction") != first
+    connection.execute("SELECT set_config('txstore.as_of', %s, false)", [one(connection, _LATER, before)])
+    assert one(connection, f"SELECT count(*) FROM {table}") == 10
+    with pytest.raises(errors.ReadOnlySqlTransaction):
+        connection.execute(f"DELETE FROM {table}")
+    connection.execute("RESET txstore.as_of; SET txstore.max_staleness_ms = '1min'")
+    assert one(connection, f"SELECT count(*) FROM {table}") in (0, 10)
+
+
+_LATER = "SELECT to_json(%s + interval '1 s') ->> 0"
+
+
+def test_statements_under_an_idempotency_key_happen_once(connection: Connection, table: str) -> None:
+    sql = f"SET txstore.idempotency_key = '{uuid.uuid4()}'; UPDATE {table} SET balance = balance - 1 WHERE id = 1;"
+    for _ in range(2):
+        connection.execute(f"{sql} UPDATE {table} SET balance = balance + 1 WHERE id = 2")
+    assert connection.execute(f"SELECT balance FROM {table} WHERE id < 3 ORDER BY id").fetchall() == [(99,), (101,)]
+    assert one(connection, "SHOW txstore.idempotency_key") == ""
+
+
+def test_a_schema_change_never_commits_earlier_writes_unasked(connection: Connection, table: str) -> None:
+    for write in (f"DELETE FROM {table}", f"(WITH d AS (DELETE FROM {table} RETURNING 1) SELECT * FROM d)"):
+        with pytest.raises(errors.ActiveSqlTransaction):
+            connection.execute(f"{write}; ALTER TABLE {table} ADD a int")
+    notices: list[str] = []
+    connection.add_notice_handler(lambda notice: notices.append(notice.severity))
+    connection.execute(f"BEGIN; TABLE {table}; ALTER TABLE {table} ADD a int; DELETE FROM {table}; ROLLBACK")
+    assert (one(connection, f"SELECT count(*) FROM {table} WHERE a IS NULL"), notices) == (10, ["NOTICE", "WARNING"])
+    connection.execute("SET txstore.commit_before_ddl = on")
+    connection.execute(f"BEGIN; DELETE FROM {table}; ALTER TABLE {table} DROP a; ROLLBACK")
+    assert one(connection, f"SELECT count(*) FROM {table}") == 0
+
+
+def test_the_schema_changes_of_one_query_happen_together(connection: Connection, table: str) -> None:
+    with pytest.raises(errors.DuplicateTable):
+        connection.execute(f"CREATE TABLE {table}_new (); CREATE TABLE {table} ()")
+    assert one(connection, "SELECT to_regclass(%s)", f"{table}_new") is None
+
+
+def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, connection, table: str) -> None:
+    """Drivers run the statement again after this error."""
+    with server.connect() as other, closing(Raw(other)) as raw:
+        raw.ask(parse(f"INSERT INTO {table} VALUES (11, 0) RETURNING *", "s"), describe("S", "s"), SYNC)
+        connection.execute(f"ALTER TABLE {table} ADD a int")
+        assert "E 0A000" in raw.ask(bind(statement="s"), execute(), SYNC)
+    assert one(connection, f"SELECT count(*) FROM {table}") == 10
+
+
+def test_copy_out_belongs_to_the_transaction_of_its_query(server: SqlServer, connection, table: str) -> None:
+    with server.connect() as other, closing(Raw(other)) as raw:
+        raw.ask(query(f"COPY {table} TO STDOUT; BEGIN"))
+        with pytest.raises(errors.LockNotAvailable):
+            connection.execute(f"SELECT * FROM {table} FOR UPDATE NOWAIT")
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN", "BEGIN READ ONLY"])
+def test_many_rows_go_in_and_come_out(connection: Connection, table: str, begin: str) -> None:
+    with connection.cursor().copy(f"COPY {table} FROM STDIN") as copy:
+        copy.write("".join(f"{number}\t1\n" for number in range(11, 12_001)))
+    connection.execute(begin)
+    assert [id for (id,) in connection.execute(f"SELECT id FROM {table} ORDER BY id")] == list(range(1, 12_001))
+
+
+@pytest.mark.parametrize(
+    ("begin", "sql"),
+    [
+        ("", "SELECT pg_sleep(600)"),
+        ("", "UPDATE {} SET balance = length(pg_sleep(600)::text)"),
+        ("BEGIN; DELETE FROM {} WHERE id = 1", "UPDATE {} SET balance = length(pg_sleep(600)::text)"),
+    ],
+    ids=["read", "write", "transaction"],
+)
+def test_a_cancelled_statement_stops_and_changes_nothing(server, connection, table: str, begin: str, sql: str) -> None:
+    connection.execute(f"SET statement_timeout = 0; {begin.format(table)}")
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(connection.execute, sql.format(table))
+        eventually(is_running(server, "pg_sleep"), WAIT_S)
+        connection.cancel_safe()
+        assert isinstance(running.exception(WAIT_S), errors.QueryCanceled)
+    connection.execute("ROLLBACK")
+    assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
+    eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
+
+
+def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: Connection, table: str) -> None:
+    with closing(server.connect()) as other, closing(Raw(other)) as raw:
+        raw.ask(query(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}"))
+        raw.socket.sendall(query(f"SELECT pg_sleep(600) FROM generate_series(1, 2) LEFT JOIN {table} ON true"))
+        eventually(is_running(server, "pg_sleep"), WAIT_S)
+        raw.socket.shutdown(2)
+    eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
+    assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
