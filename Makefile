@@ -14,7 +14,8 @@ WORKERS ?= 2
 # These tests load the whole machine, or need it quiet, so they run one at a time afterwards.
 ALONE := $(addprefix tests/e2e/test_,$(addsuffix .py,atomic_kill benchmarks clocks crowded_web databases_kill decay demo \
 	failover fuzz harm helpers histories kill large leaders one_caller prometheus stranger verdict))
-# These tests do not depend on timing, so they run beside those, at low priority.
+# These tests do not depend on timing, so they run beside those. A higher priority than the lowest would starve the
+# helpers that run long statements.
 CORES := tests/contract tests/core tests/sim tests/sql tests/storage tests/wire
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
@@ -68,7 +69,7 @@ test: packages venv
 ifeq ($(strip $(ARGS)),)
 	@$(MAKE) --no-print-directory compiled
 	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile $(addprefix --ignore=,$(ALONE) $(CORES)); most=$$?; \
-	log=$$(mktemp); nice -n 10 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
+	log=$$(mktemp); nice -n 19 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
 	$(PYTHON) -m pytest $(ALONE); alone=$$?; \
 	echo "beside them, $(CORES):"; wait $$cores; cores=$$?; cat $$log; rm $$log; exit $$((most | alone | cores))
 else

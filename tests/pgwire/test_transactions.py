@@ -153,7 +153,10 @@ def test_a_schema_change_never_commits_earlier_writes_unasked(connection: Connec
     assert one(connection, f"SELECT count(*) FROM {table}") == 0
 
 
-def test_the_schema_changes_of_one_query_happen_together(connection: Connection, table: str) -> None:
+def test_the_writes_or_the_schema_changes_of_one_query_happen_together(connection: Connection, table: str) -> None:
+    with pytest.raises(errors.NotNullViolation):
+        connection.execute(f"DELETE FROM {table}; INSERT INTO {table} VALUES (1, NULL)")
+    assert one(connection, f"SELECT count(*) FROM {table}") == 10
     with pytest.raises(errors.DuplicateTable):
         connection.execute(f"CREATE TABLE {table}_new (); CREATE TABLE {table} ()")
     assert one(connection, "SELECT to_regclass(%s)", f"{table}_new") is None
