@@ -154,7 +154,9 @@ CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json LANGUAGE plpgsql A
         UNION ALL SELECT 'pg_rewrite'::regclass, oid FROM pg_rewrite WHERE ev_class = id)
     SELECT coalesce(json_agg(DISTINCT needed::int8), '[]') FROM own, LATERAL (
         SELECT refobjid FROM pg_depend WHERE classid = own.class AND objid = own.id AND deptype IN ('n', 'i')
-            AND refobjid >= 16384 OFFSET 0) AS found,
+            AND refobjid >= 16384
+        UNION SELECT objid FROM pg_depend JOIN pg_sequence ON seqrelid = objid  -- the table's script says OWNED BY
+        WHERE refclassid = own.class AND refobjid = own.id AND deptype = 'a') AS found (refobjid),
         unnest(ARRAY[refobjid] || (SELECT ARRAY[typrelid, typelem, (SELECT typrelid FROM pg_type AS e
             WHERE e.oid = t.typelem)] FROM pg_type AS t WHERE t.oid = refobjid)) AS needed
     WHERE needed IS NOT NULL); END $$;

@@ -154,7 +154,10 @@ def test_malformed_messages_do_not_log_in(server: SqlServer) -> None:
         start = mutated(random, b"-" + startup(user="unknown", database="txstore"))[1:]
         answer = framed(b"p", strings("SCRAM-SHA-256") + struct.pack(">I", len(first)) + first)
         rest = [answer, framed(b"p", b"c=biws,r=abc,p=" + b"A" * 43 + b"="), query("SELECT 1")]
-        with socket.create_connection((HOST, server.port), WAIT_S) as stranger, suppress(ConnectionError):
+        with (
+            socket.create_connection((HOST, server.port), WAIT_S, ("127.0.0.8", 0)) as stranger,
+            suppress(ConnectionError),
+        ):
             stranger.sendall(start + b"".join(mutated(random, each) for each in rest))
             heard = stranger.makefile("rb").read()
             assert framed(b"R", bytes(4)) not in heard

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import timedelta
 from random import Random
 from typing import Any
 
@@ -121,15 +122,12 @@ def test_the_last_transaction_has_a_fate_and_its_past_can_be_read(connection: Co
     eventually(lambda: one(connection, "SELECT now() > %s + interval '2 s'", before), WAIT_S)
     connection.execute(f"DELETE FROM {table}")
     assert one(connection, "SHOW txstore.last_transaction") != first
-    connection.execute("SELECT set_config('txstore.as_of', %s, false)", [one(connection, _LATER, before)])
+    connection.execute("SELECT set_config('txstore.as_of', %s, false)", [(before + timedelta(seconds=1)).isoformat()])
     assert one(connection, f"SELECT count(*) FROM {table}") == 10
     with pytest.raises(errors.ReadOnlySqlTransaction):
         connection.execute(f"DELETE FROM {table}")
     connection.execute("RESET txstore.as_of; SET txstore.max_staleness_ms = '1min'")
     assert one(connection, f"SELECT count(*) FROM {table}") in (0, 10)
-
-
-_LATER = "SELECT to_json(%s + interval '1 s') ->> 0"
 
 
 def test_statements_under_an_idempotency_key_happen_once(connection: Connection, table: str) -> None:

@@ -50,8 +50,10 @@ class Format(ABC):
 
     def _consume(self, data: bytearray, count: int) -> None:
         del data[:count]
-        if self.is_finished and data.strip(b"\r\n"):
-            raise refusal(MALFORMED, "received data after the marker that ends it")
+        if self.is_finished:
+            if data.strip(b"\r\n"):
+                raise refusal(MALFORMED, "received data after the marker that ends it")
+            data.clear()
 
 
 class _Lines(Format):

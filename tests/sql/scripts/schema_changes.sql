@@ -64,3 +64,16 @@ CREATE TABLE u ("_ts" INT PRIMARY KEY, a INT, "A" INT)
 INSERT INTO u VALUES (1, 2, 3) RETURNING *
 CREATE TABLE IF NOT EXISTS u (a INT)
 CREATE TABLE u_pkey (a INT) -- fails
+-- pg_dump gives a sequence its owner before the owner uses it.
+CREATE TABLE owner_first (id INT NOT NULL)
+CREATE SEQUENCE owned_first
+ALTER SEQUENCE owned_first OWNED BY owner_first.id
+INSERT INTO owner_first VALUES (1)
+SELECT pg_get_serial_sequence('owner_first', 'id')
+ALTER SEQUENCE owned_first OWNED BY NONE
+ALTER SEQUENCE owned_first OWNED BY owner_first.id
+DROP SEQUENCE owned_first
+SELECT * FROM owner_first
+CREATE SEQUENCE owned_first OWNED BY owner_first.id
+DROP TABLE owner_first
+SELECT nextval('owned_first') -- fails
