@@ -25,10 +25,10 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 	gcc python3-dev prometheus prometheus-alertmanager
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
-	sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
+	django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
 
 help:
-	@echo "make up            start the cluster, the web server, a Celery worker and beat; Ctrl-C stops them"
+	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
 	@echo "make compiled      compile the nodes for their next start; needs gcc and python3-dev"
 	@echo "make demo          run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
 	@echo "make test          run every test that CI runs, and install what they need"
@@ -37,6 +37,7 @@ help:
 	@echo "make kill          move money while nodes are killed (N=3 rounds)"
 	@echo "make atomic-kill   run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
 	@echo "make django-tests  run Django's own transaction tests with distributed_atomic in place of atomic"
+	@echo "make django-suite  run modules of Django's own test suite on txstore.backend (MODULES=\"basic lookup\")"
 	@echo "make decay         move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
 	@echo "make histories     run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
 	@echo "make harm          run 32 attackers for a minute, and measure what others notice (ONLY=log_ins,wounds EACH=1)"
@@ -95,6 +96,10 @@ atomic-kill: packages venv
 
 django-tests: packages venv
 	$(PYTHON) -m tests.e2e.atomic_django
+
+django-suite: MODULES = basic lookup
+django-suite: compiled
+	$(PYTHON) -m tests.pgwire.django_suite $(MODULES)
 
 decay: MINUTES = 10
 decay: packages venv

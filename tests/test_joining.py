@@ -85,7 +85,7 @@ def test_up_starts_joined_nodes_and_skips_removed_nodes(home: Home) -> None:
     (home.node_folder(4) / "data" / "removed").touch()
     (home.node_folder(2) / "data" / "removed").touch()
     names = [program.name for program in up.programs(home, up.options_from({}, home))]
-    assert names == ["n1", "n3", "n5", "web", "worker", "beat"]
+    assert names == ["n1", "n3", "n5", "web", "sql", "worker", "beat"]
     assert home.node_addresses() == ["127.0.0.1:7101", "127.0.0.1:7103", "127.0.0.1:7105"]
 
 

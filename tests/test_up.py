@@ -31,8 +31,14 @@ def made(home: Home, nodes: int = 3, shards: int = 6, replicas: int = 3) -> Home
 
 def test_the_defaults_are_three_nodes_six_shards_three_replicas(home):
     wish = up.options_from({}, home)
-    assert wish == up.Options(Shape(3, 6, 3, "sqlite"), 8000, 7101, 1.0)
+    assert wish == up.Options(Shape(3, 6, 3, "sqlite"), 8000, 7101, 1.0, sql_port=wish.sql_port)
     assert wish.addresses() == {1: "127.0.0.1:7101", 2: "127.0.0.1:7102", 3: "127.0.0.1:7103"}
+
+
+@pytest.mark.parametrize(("taken", "chosen"), [((), 5433), ((5433, 5434), 5435)])
+def test_the_sql_port_is_the_first_free_one_from_5433(home, monkeypatch, taken, chosen):
+    monkeypatch.setattr(up, "is_free", lambda port: port not in taken)
+    assert up.options_from({}, home).sql_port == chosen
 
 
 def test_restart_never_leaves_dead_nodes_down(home):
@@ -155,7 +161,7 @@ def test_a_taken_port_is_named(home, monkeypatch):
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        for name in ("TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT"):
+        for name in ("TXSTORE_WEB_PORT", "TXSTORE_SQL_PORT", "TXSTORE_NODE_PORT"):
             with pytest.raises(HomeError, match=f"{port} .*is taken .*{name}"):
                 up.refuse_ports(up.options_from({name: str(port)}, home))
 

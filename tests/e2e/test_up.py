@@ -166,6 +166,8 @@ def test_up_prints_a_working_command_restarts_nodes_and_runs_again(home, start):
     curl = re.search(r"^ *(curl .*)$", first.said(), re.MULTILINE)[1]
     answer = json.loads(subprocess.run(["sh", "-c", curl], capture_output=True, check=True, timeout=20).stdout)
     assert len(answer["nodes"]) == 3
+    psql = re.search(r"^ *(PGPASSWORD=.*)$", first.said(), re.MULTILINE)[1]
+    assert subprocess.check_output(["sh", "-c", f"{psql} -Atc 'SELECT 6 * 7'"], timeout=READY_S) == b"42\n"
     door = Door(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", home.api_token())
     eventually(lambda: door.ask("GET", "/api/v1/health").body["state"] == "ok", READY_S)
     killed = node_pid(home, 2)

@@ -19,6 +19,7 @@ from sqlalchemy import orm
 
 from nodes.mirror.server import installation
 from tests.e2e.cluster import ROOT
+from tests.e2e.test_documents import examples
 from tests.pgwire.site import WAIT_S, SqlServer
 
 SHOP = """
@@ -54,6 +55,12 @@ def test_psql_describes_a_table(server: SqlServer) -> None:
     assert '"b_a_fkey" FOREIGN KEY (a) REFERENCES a(id)' in shown
     assert "trigger" not in shown
     assert "txstore_tables" not in shown
+
+
+def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
+    script = "".join(code for code, _ in examples(ROOT / "docs" / "connecting.md", "sql"))
+    shown = run("psql", "-At", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=f"{script}TABLE wallets")
+    assert {"committed", "1|89", "2|111"} <= set(shown.splitlines())
 
 
 def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: str, tmp_path: Path) -> None:

@@ -9,9 +9,8 @@ class DatabaseFeatures(features.DatabaseFeatures):
     can_rollback_ddl = False
     can_clone_databases = False
     supports_tablespaces = False
-    supports_collation_on_charfield = supports_collation_on_textfield = False
     supports_non_deterministic_collations = False
     can_introspect_materialized_views = False
     supported_explain_formats = {"TEXT"}
-    test_collations: dict[str, str] = {}
+    test_collations = {"deterministic": "C", "virtual": "C"}
     create_test_procedure_without_params_sql = create_test_procedure_with_int_param_sql = None
