@@ -43,7 +43,7 @@ class Interactive:
         self.reply: Reply | None = None
         self._asker = asker
         self.timeout: float | None = None
-        self._left = lambda: self.timeout or left()
+        self._usual_left = left
         self._age = age
         self._conversation = Conversation(asker, id, is_numbered=False) if id else None
         self._end = ""  # says how the transaction ended, for error messages; "" while it is open
@@ -165,6 +165,9 @@ class Interactive:
         if self._loss is not None and raises_loss:
             raise StoreError.of(self._loss.info)
         return self._conversation
+
+    def _left(self) -> float:
+        return self.timeout or self._usual_left()
 
     def _deadline(self) -> Deadline:
         """Returns the time by which the nodes must answer."""

@@ -43,6 +43,7 @@ PLANNED = {
         "Spill is new",
         "Unspill is new",
         "Result.next is new",  # a key keeps results as opaque bytes, and older gateways ignore the field
+        "Result.description is new",  # the same
         "PrepareTxn.ddl: Change is new",
         *(f"{place}{field} is new" for place in WITH_A_TABLE for field in OF_A_TABLE),
     ],

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import socket
 import subprocess
@@ -37,6 +38,7 @@ class DatabaseCreation(creation.DatabaseCreation):
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         self._cleanup, given = ExitStack(), self.connection.settings_dict
         home = Home(Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="txstore-test-")), "home"))
+        atexit.register(self._cleanup.close)  # Django does not destroy the database if migrating it fails
         ports = dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
         self._start(home, ports)
         self._cleanup.callback(self._connect_to, {name: given[name] for name in _CONNECTION})

@@ -12,6 +12,7 @@ from nodes.tokens import Token, name, tokens_of
 from txstore.pgwire.errors import refusal
 
 READ, WRITE, DDL, OWN = "read", "write", "ddl", "own"
+ENDS = ("commit", "end", "rollback", "abort")
 MOST_CHARACTERS, MOST_PARAMETERS = 1_000_000, 32_000
 MOST_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 MOST_VALUE_CHARACTERS = 16 << 20  # of the values that one command takes from its parameters

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from nodes.errors import StoreError, TooLarge
-from txstore.pgwire import binary, commands, messages, portals, types
+from txstore.pgwire import binary, commands, messages, own, portals, types
 from txstore.pgwire import settings as names
 from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import DDL, READ, WRITE, Command
@@ -95,7 +95,7 @@ class Conversation:
                 return
             if command.marks:
                 raise refusal("42P02", f"there is no parameter {command.marks[0].word}")
-            rows = await session.execute(portal := Portal(Prepared(command, []), is_alone=at == len(found) - 1))
+            rows = await own.execute(session, portal := Portal(Prepared(command, []), is_alone=at == len(found) - 1))
             count = await self._send_rows(rows)
             await (self._end_implicit_block() if portal.is_alone else self._channel.take_turns())
             self._complete(rows, count)
@@ -151,7 +151,7 @@ class Conversation:
             statement.command = command.with_casts([types.cast_to(each) for each in oids])
             statement.oids += [0] * (command.count - len(oids))
             if command.kind in (READ, WRITE) and await self._channel.next_type() == SYNC:
-                await session.describe(replace(statement))  # the client only wants to see its errors
+                await own.describe(session, replace(statement))  # the client only wants to see its errors
         session.statements.put(name, statement, statement.size)
         self._channel.send(messages.PARSED)
 
@@ -169,7 +169,7 @@ class Conversation:
             raise refusal("42P03", f'portal "{name:.80}" already exists')
         formats = formats_for(given, len(cells))
         if any(format == BINARY and not oid for format, oid in zip(formats, statement.oids, strict=True)):
-            await session.describe(statement)
+            await own.describe(session, statement)
         texts, is_long = partial(_texts, cells, formats, statement.oids), fields.at > LONG_BYTES
         portal.params = await session.user.parse(texts) if is_long else texts()
         session.portals.put(name, portal, portal.size)
@@ -179,7 +179,7 @@ class Conversation:
         session, kind, name = self._session, fields.take(1), fields.string()
         fields.end()
         if kind == b"S":
-            await session.describe(statement := session.statement(name))
+            await own.describe(session, statement := session.statement(name))
             formats = formats_for([], len(statement.columns or ()))
             self._channel.send(messages.parameters(statement.oids) + messages.columns(statement.columns, formats))
         elif kind != b"P":
@@ -191,7 +191,7 @@ class Conversation:
 
     async def _describe(self, portal: Portal) -> None:
         if portal.rows is None:
-            await self._session.describe(portal.statement)
+            await own.describe(self._session, portal.statement)
         columns = portal.statement.columns if portal.rows is None else portal.rows.columns
         self._channel.send(messages.columns(columns, formats_for(portal.formats, len(columns)) if columns else ()))
 
@@ -222,7 +222,7 @@ class Conversation:
         """A write must not commit before its rows are sent, if sending them can fail."""
         may_fail = command.kind == WRITE and command.returns_rows and (most > 0 or portal.may_fail_after_running)
         portal.is_alone = _may_wait(portal) and not may_fail and await self._channel.next_type() == SYNC
-        portal.rows = await self._session.execute(portal)
+        portal.rows = await own.execute(self._session, portal)
 
     async def _on_close(self, fields: Fields) -> None:
         kind, name = fields.take(1), fields.string()

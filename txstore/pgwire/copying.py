@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -15,10 +15,8 @@ from txstore.pgwire.commands import DDL, OWN, Command, Words
 from txstore.pgwire.copy_formats import MALFORMED, Format, Options, format_for
 from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.rows import CELL_BYTES, Row
+from txstore.pgwire.session import Session
 from txstore.pgwire.transactions import Transactions
-
-if TYPE_CHECKING:
-    from txstore.pgwire.session import Session
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
 MOST_NAME_CHARACTERS = 200

@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from nodes.errors import NotSupported
 from nodes.requests import Column
 from txstore.pgwire import commands, copying, types
 from txstore.pgwire import settings as names
-from txstore.pgwire.commands import DDL, OWN, Command, Words
+from txstore.pgwire.commands import DDL, ENDS, OWN, Command, Words
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.rows import Rows
-
-if TYPE_CHECKING:
-    from txstore.pgwire.session import Session
+from txstore.pgwire.session import Session
 
 MOST_FETCHED_ROWS = 2**31
 
-ENDS = ("commit", "end", "rollback", "abort")
 _CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
 _LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 _PHRASES = {
@@ -29,12 +25,27 @@ _PHRASES = {
 }  # fmt: skip
 
 
-async def run(session: Session, portal: Portal, command: Command) -> Rows:
+async def execute(session: Session, portal: Portal) -> Rows:
+    """Runs a portal's command, or passes it on if it is a statement for the store."""
+    command = portal.statement.command
+    assert command is not None, "an empty statement does not run"
+    session.refuse_if_failed(command)
+    if command.kind != OWN:
+        return await session.execute(portal)
     words = Words(command, portal.params)
     return await _COMMANDS[words.next()](session, words, portal)
 
 
-async def describe(session: Session, words: Words, statement: Prepared) -> tuple[list[Column] | None, list[str]]:
+async def describe(session: Session, statement: Prepared) -> None:
+    """Describes a command, or passes it on if it is a statement for the store."""
+    if statement.command is None or statement.command.kind != OWN:
+        await session.describe(statement)
+    else:
+        statement.columns, inferred = await _described(session, Words(statement.command), statement)
+        statement.infer(inferred)
+
+
+async def _described(session: Session, words: Words, statement: Prepared) -> tuple[list[Column] | None, list[str]]:
     """Returns the command's columns, and the types of its parameters."""
     match words.next():
         case "show":

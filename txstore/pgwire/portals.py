@@ -26,6 +26,12 @@ class Prepared:
     is_described: bool = False
     columns: list[Column] | None = None
 
+    def infer(self, inferred: list[str]) -> None:
+        """Completes the description with the types that the store has found for the parameters."""
+        oids = [*map(types.oid_of, inferred), *[types.TEXT] * len(self.oids)]
+        self.oids = [given or found for given, found in zip(self.oids, oids, strict=False)]
+        self.is_described = True
+
     @property
     def size(self) -> int:
         command = self.command

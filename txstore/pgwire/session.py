@@ -1,4 +1,4 @@
-"""Runs a session's commands: those of own.py and functions.py itself, and all others in the store."""
+"""Holds the state of one connection, and runs its statements. own.py runs the commands that only change that state."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Callable
 from nodes.client.aio import Cluster
 from nodes.errors import NotSupported, TooManyRequests
 from nodes.requests import Column
-from txstore.pgwire import commands, functions, messages, own, types
+from txstore.pgwire import commands, functions, messages, types
 from txstore.pgwire import settings as names
 from txstore.pgwire.channel import Channel
-from txstore.pgwire.commands import DDL, OWN, Command, Words
+from txstore.pgwire.commands import DDL, Command
 from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.rows import Rows
@@ -58,15 +58,12 @@ class Session:
         """Runs the portal's statement."""
         statement, command = portal.statement, portal.statement.command
         assert command is not None, "an empty statement does not run"
-        self.refuse_if_failed(command)
         params = portal.params[: command.count]  # a client may declare more parameters than the text has
-        if command.kind == OWN:
-            rows = await own.run(self, portal, command)
-        elif calls := functions.calls_in(command, params):
+        if calls := functions.calls_in(command, params):
             rows = await functions.answer(self, calls)
         else:
             rows = await self.transactions.run(command, params, portal.is_alone)
-        if statement.is_described and command.kind != OWN and _oids(rows.columns) != _oids(statement.columns):
+        if statement.is_described and _oids(rows.columns) != _oids(statement.columns):
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
         return rows
 
@@ -75,21 +72,17 @@ class Session:
         command, inferred = statement.command, list[str]()
         if command is None or command.kind == DDL:
             statement.columns = None
-        elif command.kind == OWN:
-            statement.columns, inferred = await own.describe(self, Words(command), statement)
         elif calls := functions.calls_in(command, [""] * command.count):
             statement.columns = [each.column for each in calls]
         else:
             result = await self.transactions.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
             inferred = result.description.parameters
-        oids = [*map(types.oid_of, inferred), *[types.TEXT] * len(statement.oids)]
-        statement.oids = [given or found for given, found in zip(statement.oids, oids, strict=False)]
-        statement.is_described = True
+        statement.infer(inferred)
 
     def refuse_if_failed(self, command: Command) -> None:
         block = self.transactions.block
-        if block is not None and block.is_failed and not (command.tokens and command.tokens[0].word in own.ENDS):
+        if block is not None and block.is_failed and not (command.tokens and command.tokens[0].word in commands.ENDS):
             raise refusal("25P02", "current transaction is aborted, commands ignored until end of transaction block")
 
     async def end_block(self, commits: bool) -> bool:
