@@ -24,3 +24,9 @@ class DatabaseIntrospection(introspection.DatabaseIntrospection):
             for name, length, precision, scale in cursor.fetchall()
         }
         return [field._replace(**lengths[field.name]) for field in fields]
+
+    def get_constraints(self, cursor: Any, table_name: str) -> dict[str, dict[str, Any]]:
+        """Leaves out NOT NULL, which PostgreSQL 18 lists as a constraint and Django does not expect."""
+        kinds = ("primary_key", "unique", "foreign_key", "check", "index")
+        found = super().get_constraints(cursor, table_name)
+        return {name: each for name, each in found.items() if any(each[kind] for kind in kinds)}
