@@ -54,11 +54,11 @@ class Up:
         return time.monotonic() - begun
 
     def processes(self) -> dict[str, list[int]]:
-        """Returns the pids of each program: supervisor, n1 …, web, worker and beat."""
+        """Returns the pids of each program: supervisor, n1 …, web, pgwire, worker and beat."""
         supervisor = int(self.home.pid_file.read_text())
         found = {"supervisor": [supervisor]}
         for child in processes.children(supervisor):
-            name = re.search(r"nodes/(n\d+)/config|txstore\.(web)|\b(worker|beat)\b", processes.command(child))
+            name = re.search(r"nodes/(n\d+)/config|txstore\.(web|pgwire)|\b(worker|beat)\b", processes.command(child))
             if name is None:
                 raise RuntimeError(f"up runs an unknown program: {processes.command(child)}")
             found[str(name[name.lastindex or 0])] = processes.family(child)

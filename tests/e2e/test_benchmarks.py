@@ -106,7 +106,7 @@ def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
     kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", "nodes", "queries", "up", "loading")
     assert len(kept["verdicts"]) == len(report.AT_MOST)
     (up,) = [figure for figure in kept["figures"] if figure["subject"] == "up"]
-    assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "worker", "beat"}
+    assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "worker", "beat"}
     assert all(mb > 5 for mb in up["mb"].values())
 
 
