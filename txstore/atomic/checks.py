@@ -14,6 +14,7 @@ from django.db import Error, connections
 from monitoring.checks.databases import Condition, Prepared
 from monitoring.checks.rules import Databases
 from monitoring.checks.verdicts import OK
+from txstore.atomic.databases import is_postgresql
 
 SAYS = """SELECT current_setting('max_prepared_transactions')::int, gid, owner::text,
         extract(epoch FROM clock_timestamp() - prepared)::float8, age(transaction)
@@ -33,7 +34,7 @@ def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[ch
     """Returns warnings about the databases that the command names."""
     found = []
     for alias in databases or ():
-        if connections[alias].vendor == "postgresql":
+        if is_postgresql(alias):
             try:
                 said = condition(alias, alias)
             except Error as error:

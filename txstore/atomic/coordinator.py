@@ -27,8 +27,9 @@ from django.db import DatabaseError, Error, connections, transaction
 
 from nodes.errors import DID_NOT_HAPPEN, BadRequest, StoreError
 from txstore.atomic import commands, decisions, group_commit, recovery
+from txstore.atomic.backend import BackendTables
 from txstore.atomic.closing import Committed, committed
-from txstore.atomic.databases import is_within_test, refuse, sqlstate
+from txstore.atomic.databases import is_backend, is_within_test, refuse, sqlstate
 from txstore.atomic.decisions import Decided, Part
 from txstore.atomic.statements import new_label, watched
 from txstore.client import cluster
@@ -37,6 +38,7 @@ from txstore.transactional import Scope, entered, follow, is_within, part_of
 logger = logging.getLogger(__name__)
 
 NO_PLACE = ("55000", "53200")  # max_prepared_transactions is 0, or its limit is reached
+REFUSED = ("23", "25", "40", "42")  # after an error of these classes, a COMMIT of the backend certainly did not happen
 
 _open: ContextVar[_Open | None] = ContextVar("txstore.atomic", default=None)
 
@@ -142,6 +144,9 @@ def block(
         if all(map(is_within_test, aliases)):
             with _within_test(aliases, scope):
                 yield
+        elif own := next(filter(is_backend, aliases), ""):
+            with _with_backend(own, [alias for alias in aliases if alias != own], scope, call or Call()):
+                yield
         else:
             with outermost(aliases, scope, OwnTables(scope), call or Call()):
                 yield
@@ -168,6 +173,23 @@ def _within_test(aliases: Sequence[str], scope: Scope) -> Iterator[None]:
         yield
     if scope.has_begun:
         scope.txn.commit()
+
+
+@contextmanager
+def _with_backend(own: str, others: Sequence[str], scope: Scope, call: Call) -> Iterator[None]:
+    """Runs a block in which the database `own` is the store itself."""
+    share = BackendTables(own)
+    if not others:
+        with transaction.atomic(own):
+            transaction.on_commit(lambda: setattr(call, "is_committed", True), own)
+            yield
+        return
+    try:
+        with outermost(others, scope, share, call), share.running(scope, others[0]):
+            yield
+    finally:
+        scope.forget()
+        share.forget()  # after an unknown outcome, the connection must not stay in its transaction
 
 
 @contextmanager
@@ -246,8 +268,8 @@ def _decide(parts: Sequence[Part], share: Share) -> None:
     """Records the decision and finishes the parts (steps 3 and 4)."""
     try:
         decided = share.commit(parts)
-    except StoreError as error:
-        if error.info.outcome == DID_NOT_HAPPEN:
+    except (StoreError, DatabaseError) as error:
+        if error.info.outcome == DID_NOT_HAPPEN if isinstance(error, StoreError) else sqlstate(error)[:2] in REFUSED:
             _finish(parts, decided=None)
             share.forget()
         raise

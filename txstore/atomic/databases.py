@@ -22,7 +22,16 @@ def sqlstate(error: Error) -> str:
 
 def of_postgresql() -> list[str]:
     """Returns the aliases of the databases that may hold parts of distributed transactions."""
-    return [alias for alias in connections if connections[alias].vendor == "postgresql"]
+    return [alias for alias in connections if is_postgresql(alias)]
+
+
+def is_backend(alias: str) -> bool:
+    """Returns whether the database is the store itself."""
+    return bool(connections[alias].display_name == "txstore")
+
+
+def is_postgresql(alias: str) -> bool:
+    return connections[alias].vendor == "postgresql" and not is_backend(alias)
 
 
 def is_within_test(alias: str) -> bool:
@@ -32,10 +41,14 @@ def is_within_test(alias: str) -> bool:
 
 
 def refuse(alias: str, who: str) -> None:
-    """Raises RuntimeError if the caller, named `who`, cannot begin its own transaction in this database."""
-    connection = connections[alias]
-    if connection.vendor != "postgresql":
+    """Raises RuntimeError if the caller, named `who`, cannot begin its own transaction in this PostgreSQL database."""
+    if not is_postgresql(alias):
         raise RuntimeError(f"the database {alias} is not PostgreSQL; nothing was done")
+    refuse_transaction(alias, who)
+
+
+def refuse_transaction(alias: str, who: str) -> None:
+    connection = connections[alias]
     if connection.in_atomic_block:
         raise RuntimeError(
             f"the database {alias} is in a transaction already, so {who} cannot begin one; nothing was done."

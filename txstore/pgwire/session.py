@@ -132,6 +132,9 @@ class Session:
     async def show(self, name: str, may_miss: bool = False) -> str | None:
         if name == "transaction_read_only":
             return "on" if self.transactions.enter().is_read_only else "off"
+        if name == "txstore.transaction":
+            block = self.transactions.block
+            return "" if block is None or block.open is None else block.open.id
         if name in self.settings:
             return self.settings[name]
         (((value,),),) = [batch async for batch in (await self.transactions.run(_SETTING, [name], True)).batches()]

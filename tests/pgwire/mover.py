@@ -1,0 +1,69 @@
+"""Writes one id to the store and to PostgreSQL in a `distributed_atomic`: `python -m tests.pgwire.mover JSON`.
+
+`mishap` says what goes wrong. The program prints "hook" after a commit, and the name of an exception.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections, transaction
+
+from tests.e2e.atomic_worker import database
+
+
+def die(*_: object) -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def move(mishap: str) -> None:
+    from txstore.transactional import current
+
+    for alias in ("default", "billing"):
+        if mishap != f"{alias} is unused":
+            connections[alias].cursor().execute("INSERT INTO moves (id) VALUES (%s)", [mishap])
+    transaction.on_commit(lambda: print("hook"))
+    if mishap == "the store refuses the commit":
+        connections["default"].cursor().execute("UPDATE moves SET parent = 'none' WHERE id = %s", [mishap])
+    elif mishap == "the store is marked for rollback":
+        transaction.set_rollback(True)
+    elif mishap == "the client is used too":
+        current().execute("SELECT 1")
+    elif mishap == "the code raises":
+        raise KeyError
+    elif mishap == "death before the decision":
+        connections["default"].commit = die
+
+
+def main(given: dict[str, Any]) -> None:
+    store = {"ENGINE": "txstore.backend", "PORT": given["port"], "USER": "admin", "PASSWORD": given["password"]}
+    settings.configure(
+        DATABASES={"default": store, "billing": database(given["billing"])},
+        INSTALLED_APPS=["txstore.atomic"],
+        TXSTORE_NODES_AT=given["nodes"],
+        TXSTORE_SECRET=given["secret"],
+    )
+    django.setup()
+    from txstore.atomic import commands, distributed_atomic
+
+    if given["mishap"] == "recovery":
+        call_command("settle_prepared", verbosity=0)
+        return
+    if given["mishap"] == "death after the decision":
+        commands.finish = die
+    try:
+        distributed_atomic(using=["default", "billing"])(move)(given["mishap"])
+    except Exception as error:
+        print(type(error).__name__)
+    assert not connections["default"].in_atomic_block
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

@@ -1,0 +1,66 @@
+"""Tests `distributed_atomic` over `txstore.backend` and a PostgreSQL database."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import psycopg
+import pytest
+
+from tests import postgres
+from tests.e2e.cluster import ROOT
+from tests.e2e.test_supervisor import eventually
+from tests.pgwire.site import WAIT_S, SqlServer
+
+TABLE = "CREATE TABLE moves (id text PRIMARY KEY, parent text REFERENCES moves DEFERRABLE INITIALLY DEFERRED)"
+
+
+@pytest.fixture(scope="module")
+def billing(server: SqlServer) -> Iterator[str]:
+    with postgres.server("max_prepared_transactions=8", "shared_buffers=16MB") as address:
+        for each in (server.connect(), psycopg.connect(address, autocommit=True)):
+            with each:
+                each.execute(TABLE)
+        yield address
+
+
+def run(server: SqlServer, billing: str, mishap: str) -> str:
+    cluster = {"nodes": server.cluster.endpoints(), "secret": server.cluster.secret.decode()}
+    given = {"port": server.port, "password": server.web.password, "billing": billing, "mishap": mishap, **cluster}
+    command = [sys.executable, "-m", "tests.pgwire.mover", json.dumps(given)]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_S)
+    return ended.stdout.strip() if ended.returncode == 0 else "died" if ended.returncode < 0 else ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("mishap", "said", "counts"),
+    [
+        ("nothing", "hook", [1, 1]),
+        ("default is unused", "hook", [0, 1]),
+        ("billing is unused", "hook", [1, 0]),
+        ("the code raises", "KeyError", [0, 0]),
+        ("the store refuses the commit", "IntegrityError", [0, 0]),
+        ("the store is marked for rollback", "", [0, 0]),
+        ("the client is used too", "RuntimeError", [0, 0]),
+        ("death before the decision", "died", [0, 0]),
+        ("death after the decision", "died", [1, 1]),
+    ],
+)
+def test_both_databases_commit_or_neither(server, connection, billing: str, mishap: str, said: str, counts) -> None:
+    assert run(server, billing, mishap) == said
+    with psycopg.connect(billing, autocommit=True) as other:
+
+        def is_settled() -> bool:
+            return not other.execute("TABLE pg_prepared_xacts").fetchall()
+
+        def settle() -> bool:
+            run(server, billing, "recovery")
+            return is_settled()
+
+        assert is_settled() == (said != "died")
+        eventually(lambda: is_settled() or settle(), WAIT_S)
+        count = "SELECT count(*) FROM moves WHERE id = %s"
+        assert [each.execute(count, [mishap]).fetchone()[0] for each in (connection, other)] == counts
