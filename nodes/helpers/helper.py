@@ -47,7 +47,9 @@ class Asked:
     def __init__(self, task: Task, answer: Any, user: int, then: Callable[[Any, StoreError | None], None]) -> None:
         self.task = task
         self.answer = answer
-        self.lane = Lane(user, isinstance(task.work, (ReadRows, Evaluate)))
+        # A task that needs lasting ids closes its helper's connection, so it should leave the connected ones alone too.
+        is_scan = isinstance(task.work, (ReadRows, Evaluate)) or getattr(task.work, "needs_lasting_ids", False)
+        self.lane = Lane(user, is_scan)
         self.then = then
         self.helper: Helper | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -99,17 +101,22 @@ class Helper(asyncio.Protocol):
                 self._processes = [Watched(reply.pid)]
                 self._pool.on_ready(self)
             elif isinstance(reply, Connected):
-                self._abandon_backend()
-                self._cpu_s -= COLD_S
-                with suppress(ProcessLookupError):
-                    self._processes.append(Backend(reply.pid))
-                self.keep_low()
+                self._on_connected(reply.pid)
             elif isinstance(reply, Upkeep):
                 if not reply.begins:
                     self.cpu_s()
                 self._is_in_upkeep = reply.begins
             elif not self._is_stopped:
                 self._pool.on_answer(self, reply)
+
+    def _on_connected(self, pid: int) -> None:
+        self.cpu_s()
+        self._abandon_backend()
+        if pid:
+            self._cpu_s -= COLD_S
+            with suppress(OSError):  # it has ended, or the node has no descriptor left
+                self._processes.append(Backend(pid))
+            self.keep_low()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._pool.on_lost(self)
@@ -127,7 +134,7 @@ class Helper(asyncio.Protocol):
     def is_asleep(self) -> bool:
         """Returns whether its task sleeps, in PostgreSQL or for a lock."""
         states = (each.state() for each in reversed(self._processes))
-        return not self._is_in_upkeep and all(state == ASLEEP for state in states)
+        return not self._is_in_upkeep and all(state in (ASLEEP, "") for state in states)
 
     def _abandon_backend(self) -> None:
         if self._processes and isinstance(backend := self._processes[-1], Backend):

@@ -38,7 +38,7 @@ class Watched:
         """Linux may schedule a session as a group, and allows only ten changes of groups a second. So this must be
         called again and again."""
         if not self._is_lowered:
-            with suppress(BlockingIOError):
+            with suppress(OSError):  # that limit is reached, or the node has no descriptor left
                 with suppress(PermissionError, ProcessLookupError, FileNotFoundError):
                     os.setpriority(os.PRIO_PROCESS, self.pid, LOWEST)
                     if self._has_own_session:
