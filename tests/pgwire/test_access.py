@@ -89,11 +89,14 @@ def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
         return True
 
     writer = "from django.contrib.auth.models import *; user = User.objects.get(username='writer');"
-    with server.connect("writer") as early, server.connect("writer") as probe:
+    with server.connect("writer") as early, server.connect("writer") as probe, ExitStack() as stack:
+        bound = stack.enter_context(closing(Raw(stack.enter_context(closing(server.connect("writer"))))))
+        bound.socket.sendall(parse("DELETE FROM t") + bind())
         early.execute("BEGIN")
         server.shell(f"{writer} user.groups.set(Group.objects.filter(name='readers'))")
         eventually(lambda: is_refused(probe, "DELETE FROM t WHERE false"), WAIT_S)
         assert is_refused(early, "SELECT * FROM t FOR UPDATE")
+        assert "E 42501" in bound.ask(execute(), SYNC)
         early.execute("ROLLBACK")
         server.shell(f"{writer} user.groups.clear(); user.set_password('new'); user.save()")
         eventually(lambda: is_refused(probe, "SELECT 1") and probe.closed, WAIT_S)

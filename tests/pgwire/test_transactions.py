@@ -125,7 +125,8 @@ def test_the_last_transaction_has_a_fate_and_its_past_can_be_read(connection: Co
     connection.execute("SELECT set_config('txstore.as_of', %s, false)", [(before + timedelta(seconds=1)).isoformat()])
     assert one(connection, f"SELECT count(*) FROM {table}") == 10
     with pytest.raises(errors.ReadOnlySqlTransaction):
-        connection.execute(f"DELETE FROM {table}")
+        connection.execute(f"BEGIN READ WRITE; DELETE FROM {table}")
+    connection.execute("ROLLBACK")
     connection.execute("RESET txstore.as_of; SET txstore.max_staleness_ms = '1min'")
     assert one(connection, f"SELECT count(*) FROM {table}") in (0, 10)
 
@@ -142,9 +143,12 @@ def test_a_schema_change_never_commits_earlier_writes_unasked(connection: Connec
     for write in (f"DELETE FROM {table}", f"(WITH d AS (DELETE FROM {table} RETURNING 1) SELECT * FROM d)"):
         with pytest.raises(errors.ActiveSqlTransaction):
             connection.execute(f"{write}; ALTER TABLE {table} ADD a int")
+    for sql in (f"TRUNCATE {table}; SELECT 1", f"TABLE {table}; COMMENT ON TABLE {table} IS ''; DELETE FROM {table}"):
+        with pytest.raises(errors.ActiveSqlTransaction):
+            connection.execute(sql)
     notices: list[str] = []
     connection.add_notice_handler(lambda notice: notices.append(notice.severity))
-    connection.execute(f"BEGIN; TABLE {table}; ALTER TABLE {table} ADD a int; DELETE FROM {table}; ROLLBACK")
+    connection.execute(f"BEGIN; ALTER TABLE {table} ADD a int; DELETE FROM {table}; ROLLBACK")
     assert (one(connection, f"SELECT count(*) FROM {table} WHERE a IS NULL"), notices) == (10, ["NOTICE", "WARNING"])
     connection.execute("SET txstore.commit_before_ddl = on")
     connection.execute(f"BEGIN; DELETE FROM {table}; ALTER TABLE {table} DROP a; ROLLBACK")
@@ -155,8 +159,11 @@ def test_the_writes_or_the_schema_changes_of_one_query_happen_together(connectio
     with pytest.raises(errors.NotNullViolation):
         connection.execute(f"DELETE FROM {table}; INSERT INTO {table} VALUES (1, NULL)")
     assert one(connection, f"SELECT count(*) FROM {table}") == 10
-    with pytest.raises(errors.DuplicateTable):
-        connection.execute(f"CREATE TABLE {table}_new (); CREATE TABLE {table} ()")
+    for begin in ("", "BEGIN"):
+        connection.execute(begin)
+        with pytest.raises(errors.DuplicateTable):
+            connection.execute(f"CREATE TABLE {table}_new (); CREATE TABLE {table} ()")
+        connection.execute("ROLLBACK")
     assert one(connection, "SELECT to_regclass(%s)", f"{table}_new") is None
 
 

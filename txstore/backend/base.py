@@ -18,9 +18,17 @@ IGNORING_CASE = ("iexact", "icontains", "istartswith", "iendswith")
 
 class DatabaseOperations(operations.DatabaseOperations):
     def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
+        if internal_type in ("IPAddressField", "GenericIPAddressField"):
+            return super().lookup_cast(lookup_type, internal_type)
         if lookup_type in IGNORING_CASE:
             return f"UPPER(%s::text {UNICODE})"
         return f"%s::text {UNICODE}" if lookup_type == "iregex" else super().lookup_cast(lookup_type, internal_type)
+
+    def execute_sql_flush(self, sql_list: list[str]) -> None:
+        """TRUNCATE cannot be part of a transaction."""
+        with self.connection.cursor() as cursor:
+            for sql in sql_list:
+                cursor.execute(sql)
 
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):

@@ -1,7 +1,4 @@
-"""Gives Django's tests a cluster of their own, because a cluster has only one database.
-
-*Invariant*: tests never connect to the cluster in the settings.
-"""
+"""Gives Django's tests a cluster of their own, because a cluster has only one database."""
 
 from __future__ import annotations
 

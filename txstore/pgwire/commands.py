@@ -138,7 +138,8 @@ def _kind(words: list[str]) -> tuple[str, str]:
     depth, verb, writes = 0, first, first in _WRITES
     for before, word in pairwise(words) if first == "with" else ():
         depth += (before == "(") - (before == ")")
-        writes = writes or (word in _WRITES and before in ("(", ")"))
+        is_update = word == "update" and before not in ("for", "key", "as", ".", ",", "select")
+        writes = writes or is_update or (before, word) in (("insert", "into"), ("merge", "into"), ("delete", "from"))
         if verb == "with" and depth == 0 and word in (*_WRITES, "select") and before not in ("with", ",", "recursive"):
             verb, writes = word, writes or word in _WRITES
     return WRITE if writes else READ, "INSERT 0" if verb == "insert" else verb.upper() if verb in _WRITES else "SELECT"

@@ -51,7 +51,7 @@ class Conversation:
             await (self._channel.flush() if self._is_skipping else self._channel.take_turns())
 
     async def _handle(self, kind: bytes, body: bytes) -> None:
-        if kind in (QUERY, PARSE, BIND):  # a failed check must not follow a statement that has committed
+        if kind in (QUERY, PARSE, BIND, EXECUTE):  # a failed check must not follow a statement that has committed
             await self._session.user.check()
         await _HANDLERS[kind](self, Fields(body))
 
@@ -90,7 +90,8 @@ class Conversation:
         tail = _start_of_tail(found)
         for at, command in enumerate(found):
             if at == tail and self._may_run_together(found[at:]):
-                for rows in await session.transactions.run_together(found[at:]):
+                session.refuse_if_failed(command)
+                for rows in await session.transactions.run_together(found[at:], is_alone=True):
                     self._complete(rows, await self._send_rows(rows))
                 return
             if command.marks:
@@ -109,8 +110,8 @@ class Conversation:
         reads take part only if an idempotency key requires that."""
         kinds = {each.kind for each in found}
         is_keyed = WRITE in kinds and self._session.settings[names.KEY] != ""
-        is_fitting = kinds in ({DDL}, {WRITE}) or is_keyed
-        return is_fitting and 1 < len(found) <= MOST_TOGETHER and not self._session.transactions.has_begun
+        is_one_shot = (kinds == {WRITE} or is_keyed) and not self._session.transactions.has_begun
+        return len(found) > 1 and (kinds == {DDL} or (is_one_shot and len(found) <= MOST_TOGETHER))
 
     async def _send_rows(self, rows: Rows, given: Sequence[int] | None = None, most: int = 0) -> int:
         """Sends up to `most` rows, or all, and returns their number. `given` are the formats of the extended protocol,

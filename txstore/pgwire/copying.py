@@ -149,6 +149,7 @@ async def _copy_in(session: Session, table: str, targets: list[Target], options:
             if len(row) != len(targets) and (targets or row != [""]):
                 words = "extra data after last expected column" if len(row) > len(targets) else "missing data"
                 raise _at(refusal(MALFORMED, words), f"COPY {table}, row {line}")
+        await session.user.check()
         try:
             with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
                 await transactions.run(insert, [msgspec.json.encode(batch).decode()], is_alone=False)

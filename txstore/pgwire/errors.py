@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from nodes import ids
 from nodes.errors import (
     DID_NOT_HAPPEN,
     BadRequest,
+    NotFound,
     StoreError,
     TooManyRequests,
     TransactionAborted,
@@ -37,11 +39,14 @@ def cancelled() -> BadRequest:
 def fields_of(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
     """Maps the letters of PostgreSQL's fields to their texts."""
     info = error.info
-    fields = {"S": "ERROR", "V": "ERROR", "C": info.sqlstate or "XX000", "M": info.message}
+    sqlstate = info.sqlstate or ("42704" if isinstance(error, NotFound) else "XX000")
+    fields = {"S": "ERROR", "V": "ERROR", "C": sqlstate, "M": info.message}
     fields |= {letter: str(info.detail[name]) for name, letter in _FIELDS.items() if name in info.detail}
     if info.outcome != DID_NOT_HAPPEN and info.transaction:
         fields["D"] = f"The id of the transaction is {info.transaction}."
         fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
+        if ids.is_key(info.transaction):
+            fields["H"] = "Send it again under the same idempotency key."
     elif _may_retry(error) and is_partly_committed:
         fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
     elif _may_retry(error):

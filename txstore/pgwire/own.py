@@ -204,7 +204,8 @@ async def _execute(session: Session, words: Words, portal: Portal) -> Rows:
         raise NotSupported("an argument of EXECUTE that is not a plain constant")
     if len(params) != len(statement.oids):
         raise refusal("42601", f'wrong number of parameters for prepared statement "{name}"')
-    return await session.execute(Portal(statement, params, is_alone=portal.is_alone and statement.columns is None))
+    may_fail = statement.command.kind == commands.WRITE and statement.columns is not None  # after its commit
+    return await session.execute(Portal(statement, params, is_alone=portal.is_alone and not may_fail))
 
 
 def _executable(session: Session, name: str) -> Prepared:

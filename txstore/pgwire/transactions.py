@@ -60,6 +60,7 @@ class Block:
     is_failed: bool = False
     has_written: bool = False
     has_changed_schema: bool = False
+    has_lost_locks: bool = False  # a schema change has ended the transaction of its earlier reads
     snapshot: int = 0
     open: Transaction | None = None
     loss: StoreError | None = None
@@ -89,27 +90,28 @@ class Transactions:
     async def run(self, command: Command, params: Params, is_alone: bool) -> Rows:
         """`is_alone` is as in `Portal`."""
         self._user.reserve(0)
-        statement, block = Statement(command.sql, list(params), as_text=True), self.block
-        if command.kind != READ:
-            self.refuse_if_read_only(command)
+        statement = Statement(command.sql, list(params), as_text=True)
         if command.kind == DDL:
-            await self._prepare_for_ddl(is_alone)
-            return (await self.run_together([command]))[0]
+            return (await self.run_together([command], is_alone))[0]
+        if command.kind == WRITE:
+            self.refuse_if_read_only(command)
         if command.may_read_catalogs and (await self.describe(command)).description.reads_catalogs:
             statement.is_qualified = "public" not in self._settings["search_path"]
             request = Request([statement], self._settings.timeout_ms, read_only=True)
             return _rows(command, (await self._one_shot(request, [command], in_order=True)).results[0])
-        block = block if is_alone and not self.has_begun else self.enter()
-        if block is not None and not block.is_read_only and (self.has_begun or not is_alone):
+        block = None if is_alone and not self.has_begun else self.enter()
+        if block is not None and not block.is_read_only:
             block.has_written |= command.kind == WRITE
             fetch = partial(self._within, block, command)
         else:
             fetch = partial(self._alone, block or Block(self._settings.saved(), self._is_read_only()), command)
         return await _in_pages_if_large(command, statement, fetch)
 
-    async def run_together(self, commands: Sequence[Command]) -> list[Rows]:
+    async def run_together(self, commands: Sequence[Command], is_alone: bool) -> list[Rows]:
         """Runs statements without parameters as one request."""
         self.refuse_if_read_only(commands[0])
+        if commands[0].kind == DDL and (self.has_begun or not is_alone):
+            await self._prepare_for_ddl(self.enter(), commands)
         request = Request([Statement(each.sql, as_text=True) for each in commands], self._settings.timeout_ms)
         results = await self._write(request, commands)
         return [_rows(command, result) for command, result in zip(commands, results, strict=True)]
@@ -148,22 +150,24 @@ class Transactions:
 
     async def _one_shot(self, request: Request, commands: Sequence[Command], in_order: bool = False) -> Reply:
         writes = not request.read_only and any(each.kind != READ for each in commands)
-
-        async def submit() -> Reply:
-            async with self._user.requests:
-                return await self.client().submit(request, in_order)
-
+        submit, turns = partial(self.client().submit, request, in_order), self._user.requests
+        takes_turn = self.block is None or self.block.open is None  # the others may be waiting for this block's locks
+        if takes_turn:
+            await (self.interrupts.interruptible(turns.acquire) if turns.locked() else turns.acquire())
         try:
-            return await (
-                self.interrupts.fenced_if_interrupted(submit) if writes else self.interrupts.interruptible(submit)
-            )
+            return await (self.interrupts.fenced_if_interrupted if writes else self.interrupts.interruptible)(submit)
         except StoreError as error:
             raise commands[max(0, min(error.info.statement, len(commands) - 1))].located(error) from None
+        finally:
+            if takes_turn:
+                turns.release()
 
     async def _within(self, block: Block, command: Command, statement: Statement) -> Result:
         self.require_writer()  # the user may have lost that right since BEGIN
+        if block.has_lost_locks and command.kind == WRITE:
+            self._refuse_unasked("a write cannot follow a schema change that has released the locks of earlier reads")
         if self._settings[names.KEY] and command.kind == WRITE:
-            hint = "Send its statements in one query, without BEGIN."
+            hint = "Send its statements in one query without parameters, or one statement without RETURNING."
             raise refusal("0A000", f"{names.KEY} does not apply to an interactive transaction", hint)
         try:
             return (await self.interrupts.interruptible(lambda: self._step(block, statement)))[0]
@@ -197,9 +201,11 @@ class Transactions:
         return transaction
 
     def _is_read_only(self) -> bool:
-        settings = self._settings
-        reads_past = settings[names.AS_OF] or settings[names.STALENESS] != "0"
-        return bool(reads_past or settings[names.READ_ONLY] == "on" or not self._user.account.may_write)
+        return self._must_only_read() or self._settings[names.READ_ONLY] == "on"
+
+    def _must_only_read(self) -> bool:
+        reads_past = self._settings[names.AS_OF] or self._settings[names.STALENESS] != "0"
+        return bool(reads_past or not self._user.account.may_write)
 
     def require_writer(self) -> None:
         if not self._user.account.may_write:
@@ -210,14 +216,13 @@ class Transactions:
         if self.block.is_read_only if self.block and self.has_begun else self._is_read_only():
             raise refusal("25006", f"cannot execute {command.tag.removesuffix(' 0')} in a read-only transaction")
 
-    async def _prepare_for_ddl(self, is_alone: bool) -> None:
+    async def _prepare_for_ddl(self, block: Block, commands: Sequence[Command]) -> None:
         """A schema change is a transaction of its own, and would wait for the locks of the session's open one."""
-        block = self.block
-        if block is None or (is_alone and not self.has_begun):
-            return
-        if (block.has_written or block.savepoints) and self._settings[names.COMMITS_BEFORE_DDL] == "off":
-            hint = f"Commit first, or SET {names.COMMITS_BEFORE_DDL} = on."
-            raise refusal("25001", "a schema change cannot follow a write or a savepoint in its transaction", hint)
+        if block.has_written or block.savepoints:
+            self._refuse_unasked("a schema change cannot follow a write or a savepoint in its transaction")
+        if any(each.tag == "TRUNCATE TABLE" for each in commands):
+            self._refuse_unasked("TRUNCATE commits at once, so it cannot be part of a transaction; DELETE can")
+        block.has_lost_locks |= block.open is not None
         await self._commit(block)
         self.is_partly_committed = True
         if block.is_explicit and not block.has_changed_schema:
@@ -225,6 +230,10 @@ class Transactions:
         block.has_changed_schema, block.has_written = True, False
         for each in block.savepoints:
             each.number = -1
+
+    def _refuse_unasked(self, words: str) -> None:
+        if self._settings[names.COMMITS_BEFORE_DDL] == "off":
+            raise refusal("25001", words, f"Commit first, or SET {names.COMMITS_BEFORE_DDL} = on.")
 
     # -- blocks
 
@@ -240,7 +249,7 @@ class Transactions:
         block = self.enter()
         if block.is_read_only != is_read_only and (block.open or block.snapshot or block.savepoints):
             raise refusal("25001", "transaction read-write mode must be set before any query")
-        block.is_read_only, block.has_mode = is_read_only or not self._user.account.may_write, True
+        block.is_read_only, block.has_mode = is_read_only or self._must_only_read(), True
 
     def reads_past_now(self) -> None:
         """Makes the block read-only, after a setting has chosen its snapshot."""
