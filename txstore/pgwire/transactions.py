@@ -119,10 +119,10 @@ class Transactions:
     @property
     def has_begun(self) -> bool:
         """Returns whether BEGIN or an earlier statement binds the next one to the block."""
-        block = self.block
-        return block is not None and bool(
-            block.is_explicit or block.has_mode or block.open or block.snapshot or block.loss
-        )
+        if (block := self.block) is None:
+            return False
+        has_run = block.open or block.snapshot or block.loss or block.has_lost_locks
+        return block.is_explicit or block.has_mode or bool(has_run)
 
     async def _alone(self, block: Block, command: Command, statement: Statement) -> Result:
         """A first read chooses the snapshot of the block, and of its own further pages."""
