@@ -46,7 +46,6 @@ STARVED_IDLE_S = 0.5  # a starved helper exits sooner, because it would be needl
 LONG_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
 CROWDED_LONG_S = 0.1  # while a light lane has no helper, a task loses its priority after this much CPU time
 ASLEEP_S = 2.0  # a task is long too if it sleeps for this long
-FREE_SLEEP_S = 0.15  # a longer sleep is charged like CPU time; a short one may be a wait within PostgreSQL
 WATCH_S = 0.05  # how often a busy helper's CPU time is read
 GRACE_S = 0.25  # the time that an abandoned task still gets, because a new helper costs more than most tasks
 
@@ -197,7 +196,7 @@ class Helpers:
             self._debts.charge(asked.lane, 2 * HEAVY_S, self._loop.time())
             asked.is_long = True
             self._release(helper)
-            if self._count_long() > MOST_LONG or (not helper.is_low and self._count_busy_low() >= MOST_LOW):
+            if self._count_long() > MOST_LONG:
                 self._kill(helper, asked)
                 self._waiting.setdefault(Queue(asked.lane, True), deque()).append(asked)
                 return
@@ -229,7 +228,7 @@ class Helpers:
             self._release(helper)
         elif not helper.is_low and self._kept is None and self._may_use_kept(asked.lane):
             self._kept = helper
-        if helper.is_low and (self._count_low() > MOST_LOW or sum(each.is_low for each in self._idle) >= OF_ONE_LANE):
+        if helper.is_low and self._count_low() > MOST_LOW:
             helper.stop()
         else:
             self._make_idle(helper)
@@ -269,8 +268,7 @@ class Helpers:
         if not self._working[asked.lane]:
             del self._working[asked.lane]
         now, cpu_s = self._loop.time(), helper.cpu_s()
-        seconds = now - helper.since if is_killed or cpu_s > LONG_S else cpu_s + max(0.0, helper.slept_s - FREE_SLEEP_S)
-        self._debts.charge(asked.lane, seconds, now)
+        self._debts.charge(asked.lane, now - helper.since if is_killed or cpu_s > LONG_S else cpu_s, now)
 
     def _make_idle(self, helper: Helper) -> None:
         self._idle.append(helper)

@@ -314,37 +314,3 @@ def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pyt
             await until(lambda: session.poll() == -signal.SIGKILL)
 
     asyncio.run(play())
-
-
-def test_a_task_that_becomes_long_does_not_take_a_reserved_helper(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "MOST_LOW", 1)
-
-    async def play() -> None:
-        with closing(Scene()) as scene:
-            for user in (1, 2):
-                scene.ask(user)
-                await gets_task(await scene.new_helper("sha256sum", "/dev/zero"))
-                await until(lambda: scene.is_lowered(0))
-            await until(lambda: scene.processes[1].poll() == -signal.SIGKILL)
-            assert scene.helpers.count_waiting() == 1
-
-    asyncio.run(play())
-
-
-def test_a_user_whose_statements_sleep_becomes_heavy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(debts, "SHARE", 0.001)
-    monkeypatch.setattr(pool, "ASLEEP_S", 60.0)
-
-    async def play() -> None:
-        with closing(Scene()) as scene:
-            scene.ask(user=1)
-            await gets_task(helper := await scene.new_helper())
-            (sleeper,) = scene.helpers._helpers
-            await until(lambda: sleeper.slept_s > 2 * debts.HEAVY_S)
-            say(helper, Answer())
-            await until(lambda: scene.answered == [1])
-            scene.ask(user=1)
-            await gets_task(await scene.new_helper())
-            assert scene.is_lowered(1)
-
-    asyncio.run(play())
