@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 # This much CPU time of a task is not charged to its user:
 COLD_S = 0.03  # on a new connection, for PostgreSQL's empty caches
-UPKEEP_S = 0.25  # at most, for the upkeep of the mirror
+UPKEEP_S, MODEST_UPKEEP_S = 0.03, 0.25  # at most, for the upkeep of the mirror; attackers must not profit from it
 
 log = logging.getLogger("txstore.node")
 
@@ -141,10 +141,11 @@ class Helper(asyncio.Protocol):
             self._processes.pop()
             backend.abandon(asyncio.get_running_loop())
 
-    def work(self, asked: Asked) -> None:
+    def work(self, asked: Asked, is_modest: bool) -> None:
         self.cpu_s()  # PostgreSQL has cleaned up after the last task meanwhile
         self.asked, asked.helper = asked, self
-        self.slept_s = self._cpu_s = self._upkeep_s = 0.0
+        self.slept_s = self._cpu_s = 0.0
+        self._upkeep_s = -(MODEST_UPKEEP_S if is_modest else UPKEEP_S)
         self.keep_low()
         assert self._transport is not None, "a helper must be connected before it gets a task"
         self._transport.write(task_frame(asked.task))
@@ -156,7 +157,7 @@ class Helper(asyncio.Protocol):
             self._upkeep_s += used
         else:
             self._cpu_s += used
-        return max(0.0, self._cpu_s + max(0.0, self._upkeep_s - UPKEEP_S))
+        return max(0.0, self._cpu_s + max(0.0, self._upkeep_s))
 
     def keep_low(self) -> None:
         """Gives its processes the lowest priority, if it `is_low`."""

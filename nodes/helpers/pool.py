@@ -102,7 +102,7 @@ class Helpers:
             self._working[queue.lane] = self._working.get(queue.lane, 0) + 1
             self._idle.remove(helper)
             self._watch(helper, WATCH_S, self._look_at)
-            helper.work(asked)
+            helper.work(asked, self._debts.is_modest(queue.lane))
         for is_low in (False, True) if self._waiting else ():
             wanted = sum(self._count_startable(queue) for queue in self._waiting if self._needs_low(queue) == is_low)
             if self._beginning[is_low] < wanted:
