@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 # This much CPU time of a task is not charged to its user:
 COLD_S = 0.03  # on a new connection, for PostgreSQL's empty caches
-UPKEEP_S, MODEST_UPKEEP_S = 0.03, 0.25  # at most, for the upkeep of the mirror; attackers must not profit from it
+UPKEEP_S = 0.25  # at most, for the upkeep of the mirror
 
 log = logging.getLogger("txstore.node")
 
@@ -47,9 +47,7 @@ class Asked:
     def __init__(self, task: Task, answer: Any, user: int, then: Callable[[Any, StoreError | None], None]) -> None:
         self.task = task
         self.answer = answer
-        # A task that needs lasting ids closes its helper's connection, so it should leave the connected ones alone too.
-        is_scan = isinstance(task.work, (ReadRows, Evaluate)) or getattr(task.work, "needs_lasting_ids", False)
-        self.lane = Lane(user, is_scan)
+        self.lane = Lane(user, isinstance(task.work, (ReadRows, Evaluate)))
         self.then = then
         self.helper: Helper | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -101,22 +99,17 @@ class Helper(asyncio.Protocol):
                 self._processes = [Watched(reply.pid)]
                 self._pool.on_ready(self)
             elif isinstance(reply, Connected):
-                self._on_connected(reply.pid)
+                self._abandon_backend()
+                self._cpu_s -= COLD_S
+                with suppress(ProcessLookupError):
+                    self._processes.append(Backend(reply.pid))
+                self.keep_low()
             elif isinstance(reply, Upkeep):
                 if not reply.begins:
                     self.cpu_s()
                 self._is_in_upkeep = reply.begins
             elif not self._is_stopped:
                 self._pool.on_answer(self, reply)
-
-    def _on_connected(self, pid: int) -> None:
-        self.cpu_s()
-        self._abandon_backend()
-        if pid:
-            self._cpu_s -= COLD_S
-            with suppress(OSError):  # it has ended, or the node has no descriptor left
-                self._processes.append(Backend(pid))
-            self.keep_low()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._pool.on_lost(self)
@@ -134,18 +127,17 @@ class Helper(asyncio.Protocol):
     def is_asleep(self) -> bool:
         """Returns whether its task sleeps, in PostgreSQL or for a lock."""
         states = (each.state() for each in reversed(self._processes))
-        return not self._is_in_upkeep and all(state in (ASLEEP, "") for state in states)
+        return not self._is_in_upkeep and all(state == ASLEEP for state in states)
 
     def _abandon_backend(self) -> None:
         if self._processes and isinstance(backend := self._processes[-1], Backend):
             self._processes.pop()
             backend.abandon(asyncio.get_running_loop())
 
-    def work(self, asked: Asked, is_modest: bool) -> None:
+    def work(self, asked: Asked) -> None:
         self.cpu_s()  # PostgreSQL has cleaned up after the last task meanwhile
         self.asked, asked.helper = asked, self
-        self.slept_s = self._cpu_s = 0.0
-        self._upkeep_s = -(MODEST_UPKEEP_S if is_modest else UPKEEP_S)
+        self.slept_s = self._cpu_s = self._upkeep_s = 0.0
         self.keep_low()
         assert self._transport is not None, "a helper must be connected before it gets a task"
         self._transport.write(task_frame(asked.task))
@@ -157,7 +149,7 @@ class Helper(asyncio.Protocol):
             self._upkeep_s += used
         else:
             self._cpu_s += used
-        return max(0.0, self._cpu_s + max(0.0, self._upkeep_s))
+        return max(0.0, self._cpu_s + max(0.0, self._upkeep_s - UPKEEP_S))
 
     def keep_low(self) -> None:
         """Gives its processes the lowest priority, if it `is_low`."""

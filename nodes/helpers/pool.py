@@ -102,7 +102,7 @@ class Helpers:
             self._working[queue.lane] = self._working.get(queue.lane, 0) + 1
             self._idle.remove(helper)
             self._watch(helper, WATCH_S, self._look_at)
-            helper.work(asked, self._debts.is_modest(queue.lane))
+            helper.work(asked)
         for is_low in (False, True) if self._waiting else ():
             wanted = sum(self._count_startable(queue) for queue in self._waiting if self._needs_low(queue) == is_low)
             if self._beginning[is_low] < wanted:
@@ -133,9 +133,6 @@ class Helpers:
 
     def _count_low(self) -> int:
         return sum(each.is_low for each in self._helpers)
-
-    def _count_busy_low(self) -> int:
-        return sum(each.is_low and each.asked is not None for each in self._helpers)
 
     def _needs_low(self, queue: Queue) -> bool:
         return queue.is_long or self._debts.is_heavy(queue.lane)
@@ -202,7 +199,7 @@ class Helpers:
                 return
             helper.is_low = True
         helper.keep_low()
-        if helper.is_low and self._count_busy_low() >= MANY_LOW:
+        if helper.is_low and sum(each.is_low and each.asked is not None for each in self._helpers) >= MANY_LOW:
             helper.starve()
         helper.timer = self._loop.call_later(WATCH_S, self._look_at, helper)
 
@@ -224,9 +221,7 @@ class Helpers:
         asked = helper.asked
         assert asked is not None, "a helper answered without having a task"
         self._detach_task(helper)
-        if not helper.is_connected:
-            self._release(helper)
-        elif not helper.is_low and self._kept is None and self._may_use_kept(asked.lane):
+        if helper.is_connected and not helper.is_low and self._kept is None and self._may_use_kept(asked.lane):
             self._kept = helper
         if helper.is_low and self._count_low() > MOST_LOW:
             helper.stop()

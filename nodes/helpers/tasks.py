@@ -86,7 +86,7 @@ class Ready(msgspec.Struct, array_like=True, tag="ready"):
 
 
 class Connected(msgspec.Struct, array_like=True, tag="connected"):
-    """A helper reports the id of its new process in the private PostgreSQL, or 0 if it has none any more."""
+    """A helper reports the id of its new process in the private PostgreSQL."""
 
     pid: int
 

@@ -80,12 +80,9 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
     is_qualified: bool = False
     user: int = 0
 
-    @property
-    def needs_lasting_ids(self) -> bool:
-        return self.as_text and self.call.plan.reads_catalogs and not self.past
-
     def run(self, evaluator: Evaluator) -> Evaluated:
-        with process.in_database_of(self.user) if self.needs_lasting_ids else nullcontext():
+        needs_lasting_ids = self.as_text and self.call.plan.reads_catalogs and not self.past
+        with process.in_database_of(self.user) if needs_lasting_ids else nullcontext():
             return with_mirror(evaluator, self.past, lambda mirror: _Evaluation(mirror, self).run())
 
 

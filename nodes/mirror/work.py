@@ -37,7 +37,7 @@ class _Process:
 
     def __init__(self) -> None:
         self.home = Path()  # of the server; it is set before the first task
-        self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process, or 0
+        self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process
         self.on_upkeep: Callable[[bool], None] = lambda begins: None
         self.mirror: Mirror | None = None
         self.database = ""  # "" stands for any free one
@@ -100,7 +100,6 @@ class _Process:
 
     def disconnect(self) -> None:
         if self.mirror is not None:
-            self.on_connected(0)
             self.mirror.connection.close()
         self.mirror = self.followed = None
 
