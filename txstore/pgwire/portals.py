@@ -10,7 +10,7 @@ from nodes.requests import Column
 from txstore.pgwire import binary, messages, types
 from txstore.pgwire.commands import Command
 from txstore.pgwire.errors import refusal
-from txstore.pgwire.rows import Row, Rows
+from txstore.pgwire.rows import CELL_BYTES, Row, Rows
 
 TEXT, BINARY = 0, 1
 MARK_BYTES = 300  # the memory of a token
@@ -56,7 +56,7 @@ class Portal:
 
     @property
     def size(self) -> int:
-        given = sum([64 + len(each or "") for each in self.params]) + 40 * len(self.formats)
+        given = sum([CELL_BYTES + len(each or "") for each in self.params]) + 40 * len(self.formats)
         return self.statement.size + given + (0 if self.rows is None else self.rows.size)
 
     @property

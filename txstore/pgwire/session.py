@@ -89,7 +89,10 @@ class Session:
         """Returns whether it has committed. Cursors end too, unless they are held."""
         is_committed = False
         try:
-            is_committed = await self.transactions.commit() if commits else bool(await self.transactions.roll_back())
+            if commits:
+                is_committed = await self.transactions.commit()
+            else:
+                await self.transactions.roll_back()
         finally:
             for name, portal in self.portals:
                 if not portal.is_held or (portal.is_new and not is_committed):
