@@ -14,9 +14,9 @@ WORKERS ?= 2
 # These tests load the whole machine, or need it quiet, so they run one at a time afterwards.
 ALONE := $(addprefix tests/e2e/test_,$(addsuffix .py,atomic_kill benchmarks clocks crowded_web databases_kill decay demo \
 	failover fuzz harm helpers histories kill large leaders one_caller prometheus stranger verdict))
-# These tests do not depend on timing, so they run beside those. A higher priority than the lowest would starve the
-# helpers that run long statements.
-CORES := tests/contract tests/core tests/sim tests/sql tests/storage tests/wire
+# These tests start no cluster and do not depend on timing, so they run beside those. A higher priority than the
+# lowest would starve the helpers that run long statements.
+CORES := tests/contract tests/core tests/sim tests/storage
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
 # services), curl, strace (to see what reached the disk), patch (planted bugs), a browser, libfaketime (wrong clocks), a

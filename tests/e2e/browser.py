@@ -20,7 +20,7 @@ ARGUMENTS = [
     "--disable-component-update", "--disable-sync",
 ]  # fmt: skip
 PATIENCE_MS = 30_000
-SHOT_PIXELS = 6_000  # a picture of a whole page of the documentation takes many seconds
+SHOT_PIXELS = 6_000
 SCREENSHOTS = ROOT / "screenshots"
 OWN = ("data:", "blob:", "about:")
 
@@ -91,12 +91,12 @@ class Window:
         return found
 
     def shoot(self, name: str) -> Path:
-        """Saves the page, up to a height of SHOT_PIXELS, as `screenshots/NAME-WIDTH-THEME.png`."""
+        """Saves the page as `screenshots/NAME-WIDTH-THEME.png`; of one higher than SHOT_PIXELS, what is in view."""
         SCREENSHOTS.mkdir(exist_ok=True)
         path = SCREENSHOTS / f"{name}-{self.width}-{self.theme}.png"
-        self.page.screenshot(
-            path=path, full_page=True, clip={"x": 0, "y": 0, "width": self.width, "height": SHOT_PIXELS}
-        )
+        # Chromium would paint all of a page for a clipped picture, which takes 20 s for the longest guide.
+        is_short = self.page.evaluate("document.documentElement.scrollHeight") <= SHOT_PIXELS
+        self.page.screenshot(path=path, full_page=is_short)
         return path
 
     def _on_console(self, message: ConsoleMessage) -> None:

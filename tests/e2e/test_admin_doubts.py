@@ -37,9 +37,10 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def living_shards() -> list[int]:
-    """Returns two shards that keep a majority while the home has none."""
+    """Returns two shards that keep a majority while the home has none. The first one also keeps its leader, so two
+    writes reach it in the order in which they were sent."""
     alive = [shard for shard in range(1, SHARDS + 1) if len(set(PLACES[f"s{shard}"]) & set(STOPPED)) <= 1]
-    return alive[:2]
+    return sorted(alive[:2], key=lambda shard: PLACES[f"s{shard}"][0] in STOPPED)
 
 
 def row_of(shard: int) -> int:
@@ -71,9 +72,9 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
             for node in STOPPED:
                 cluster.pause(node)
             steps = [(ADD, [1, row]) for row in rows]
-            doubtful = threads.submit(client.execute_many, steps, timeout=5.0)
+            doubtful = threads.submit(client.execute_many, steps, timeout=15.0)  # it must outlast an election
             time.sleep(0.3)
-            waiting = threads.submit(client.execute, ADD, [10, rows[0]], timeout=59.0)
+            waiting = threads.submit(client.execute, ADD, [10, rows[0]], timeout=300.0)  # and this all the browsing
             found = eventually(lambda: in_doubt(client), 30)
             _look(window, found)
             _resolve(window, found, "c1 did not say what it decided", "unknown")
