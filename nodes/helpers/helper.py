@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from nodes.core.work import Evaluate, ReadRows
 from nodes.errors import StoreError
 from nodes.helpers.backend import Backend
-from nodes.helpers.priority import ASLEEP, Watched
+from nodes.helpers.priority import ASLEEP, ENDED, Watched
 from nodes.helpers.tasks import Connected, Ready, Task, Upkeep, replies, task_frame
 from nodes.wire.frames import MAX_NODE_BYTES, FrameError, Splitter
 
@@ -125,9 +125,9 @@ class Helper(asyncio.Protocol):
         return any(each.is_starved for each in self._processes)
 
     def is_asleep(self) -> bool:
-        """Returns whether its task sleeps, in PostgreSQL or for a lock."""
+        """Returns whether its task sleeps, in PostgreSQL or for a lock. Its process in PostgreSQL may have ended."""
         states = (each.state() for each in reversed(self._processes))
-        return not self._is_in_upkeep and all(state == ASLEEP for state in states)
+        return not self._is_in_upkeep and all(state in (ASLEEP, ENDED) for state in states)
 
     def _abandon_backend(self) -> None:
         if self._processes and isinstance(backend := self._processes[-1], Backend):

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 LOWEST = 19
-RUNNABLE, ASLEEP = "R", "S"
+RUNNABLE, ASLEEP, ENDED = "R", "S", ""
 
 
 class Watched:
@@ -29,10 +29,10 @@ class Watched:
         return self._counted - before
 
     def state(self) -> str:
-        """Returns RUNNABLE, ASLEEP or another letter of proc(5), or "" if it has ended."""
+        """Returns RUNNABLE, ASLEEP, another letter of proc(5), or ENDED."""
         with suppress(OSError):
             return Path(f"/proc/{self.pid}/stat").read_text().rpartition(") ")[2][:1]
-        return ""
+        return ENDED
 
     def lower(self) -> None:
         """Linux may schedule a session as a group, and allows only ten changes of groups a second. So this must be

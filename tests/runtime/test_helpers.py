@@ -273,6 +273,25 @@ def test_a_statement_that_sleeps_is_long_and_one_that_cannot_run_is_not(monkeypa
     asyncio.run(play())
 
 
+def test_a_helper_that_waits_after_its_session_has_ended_is_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A helper closes its session before it waits for the mirror of its user's catalog queries."""
+    monkeypatch.setattr(pool, "ASLEEP_S", 0.2)
+
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            scene.ask(user=1)
+            await gets_task(helper := await scene.new_helper())
+            with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as session:
+                say(helper, Connected(session.pid))
+                say(helper, Answer())
+                await until(lambda: len(scene.answered) == 1)
+            scene.ask(user=1)
+            await gets_task(helper)
+            await until(lambda: scene.is_lowered(0))
+
+    asyncio.run(play())
+
+
 def test_in_a_crowd_a_warm_helper_is_kept_for_modest_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "CROWD", 1)
 
