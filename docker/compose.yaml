@@ -1,4 +1,4 @@
-# Runs three nodes, the web server, a Celery worker and beat, with Redis as the broker and PostgreSQL for Django.
+# Runs three nodes, the web and SQL servers, a Celery worker and beat, Redis as the broker and PostgreSQL for Django.
 #
 #   sh docker/secrets.sh
 #   docker compose -f docker/compose.yaml build
@@ -114,12 +114,31 @@ services:
       start_period: 60s
       start_interval: 1s
 
+  sql:
+    <<: *front
+    command: [python, -m, txstore.pgwire, --address, 0.0.0.0]
+    secrets: [cluster-secret, django-secret-key, database-url, broker-url]
+    environment: {<<: *front-environment, TXSTORE_SQL_PORT: "5433"}
+    ports: ["127.0.0.1:${TXSTORE_SQL_PORT:-5433}:5433"]
+    depends_on:
+      prepare: {condition: service_completed_successfully}
+    healthcheck:
+      test: [CMD, python, -c, "import socket; socket.create_connection(('sql', 5433), timeout=4)"]
+      interval: 15s
+      timeout: 5s
+      start_period: 60s
+      start_interval: 1s
+
   worker:
     <<: *front
     command: [python, -m, celery, --app, txstore.celery, worker, --pool=threads, --concurrency=4, --without-gossip,
               --without-mingle]
     # The worker executes the admin's operations. Without operator-secret, only `manage.py cluster` can run them.
     secrets: [cluster-secret, operator-secret, django-secret-key, database-url, broker-url]
+    environment:
+      <<: *front-environment
+      TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
+    volumes: ["backups:/var/lib/txstore"]
     depends_on: &after-broker
       prepare: {condition: service_completed_successfully}
       redis: {condition: service_healthy}
@@ -232,6 +251,7 @@ volumes:
   n1-data: {}
   n2-data: {}
   n3-data: {}
+  backups: {}
   postgres-data: {}
   prometheus-data: {}
   alertmanager-data: {}

@@ -198,6 +198,21 @@ class Table(msgspec.Struct, array_like=True, frozen=True):
     checks: list[str] = []
 
 
+class Definition(msgspec.Struct, array_like=True, frozen=True):
+    """Describes an object of the schema: a table, index, primary key, sequence, foreign key, view, type, domain or
+    schema. The statements of `script` create it as `sql_name`, after the objects whose names it `needs`. A table's
+    script lacks SHARD BY, and an index needs its table first."""
+
+    id: int
+    name: str
+    kind: str
+    version: int
+    sql_name: str
+    script: str
+    needs: list[str]
+    shard_by: list[str]
+
+
 class Shard(msgspec.Struct, array_like=True, frozen=True):
     """`slots` are [first, last] ranges; `s0` holds the catalog and has none. `members` are the nodes with a replica.
     `leader` is the answering node's view, or 0 if it knows no leader."""

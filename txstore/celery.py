@@ -1,4 +1,4 @@
-"""Defines the Celery app. The tasks are in `monitoring` and `txstore.operations`, and the admin sets their intervals.
+"""Defines the Celery app. The admin sets the intervals of its periodic tasks.
 
 The worker and beat wait until Django's database is migrated, so the programs can start in any order.
 """
@@ -17,7 +17,7 @@ os.environ.setdefault("CELERY_SKIP_CHECKS", "1")
 
 app = Celery("txstore")
 app.config_from_object("django.conf:settings", namespace="CELERY")
-app.autodiscover_tasks(["monitoring", "txstore.operations"])
+app.autodiscover_tasks(["monitoring", "txstore.operations", "txstore.backups"])
 
 
 @worker_init.connect

@@ -102,10 +102,13 @@ MAX_BODY_BYTES = 4 * 1024 * 1024
 DATA_UPLOAD_MAX_MEMORY_SIZE = MAX_BODY_BYTES
 
 WEB_LIMITS = limits_from(os.environ)
+BACKUPS = environment.backups(os.environ)
 
-# The monitoring app reaches the cluster, the registered databases and the receivers of alerts through these settings.
+# The monitoring app reaches the cluster, the registered databases, the backups and the receivers of alerts through
+# these settings.
 STORE_CLIENT = "txstore.store.cluster"
 DATABASE_CONDITIONS = "txstore.databases.condition.conditions"
+BACKUP_CONDITION = "txstore.backups.schedule.condition"
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
 ALERTMANAGER_URL = environment.alertmanager_url(ENVIRONMENT)
 ALERTMANAGER_PASSWORD = environment.alertmanager_password(ENVIRONMENT)

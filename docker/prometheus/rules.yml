@@ -219,6 +219,28 @@ groups:
       description: The page Invariants shows the transaction that broke it, or why its query fails.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#invariants'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/invariant/'
+  - alert: TxstoreBackupAge
+    expr: max by (subject) (txstore_health_check_state{check="backup_age"}) == 2
+    labels:
+      check: backup_age
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'Backup age: {{ $labels.subject }}'
+      description: The worker's log says why backups fail. `manage.py backup` makes one now.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#backup_age'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreBackupAge
+    expr: max by (subject) (txstore_health_check_state{check="backup_age"}) == 3
+    labels:
+      check: backup_age
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'Backup age: {{ $labels.subject }}'
+      description: The worker's log says why backups fail. `manage.py backup` makes one now.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#backup_age'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreLeaderChanges
     expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
     labels:

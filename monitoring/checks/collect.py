@@ -15,6 +15,7 @@ from typing import Any
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from monitoring.checks.backups import Backups
 from monitoring.checks.canary import Canary
 from monitoring.checks.databases import Condition
 from monitoring.checks.metric_rules import Readings
@@ -101,10 +102,17 @@ def databases() -> list[Condition]:
     return found
 
 
+def backups() -> Backups | None:
+    """The function that BACKUP_CONDITION names looks into the folder of the scheduled backups, if there is one."""
+    found: Backups | None = import_string(settings.BACKUP_CONDITION)()
+    return found
+
+
 SOURCES: dict[str, Any] = {
     "status": status,
     "metrics": readings,
     "canary": canary,
     "databases": databases,
     "invariants": invariants,
+    "backups": backups,
 }

@@ -14,6 +14,7 @@ from dataclasses import dataclass, fields
 from statistics import median_low
 from typing import Any, ClassVar
 
+from monitoring.checks.backups import BackupAge
 from monitoring.checks.base import CLUSTER, MIB, Check, Known, Sight, Status, parted, unjudged, unseen
 from monitoring.checks.databases import Condition, faults
 from monitoring.checks.metric_rules import METRIC_CHECKS
@@ -328,7 +329,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, Canary, Databases, Invariants,
-        *METRIC_CHECKS,
+        BackupAge, *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCH: "Watch"}

@@ -35,6 +35,7 @@ from nodes.requests import (
     ABORTED,
     NEWEST,
     Commits,
+    Definition,
     Fate,
     Leadership,
     Nodes,
@@ -290,6 +291,17 @@ class Calls(BulkCalls):
         if not found:
             raise NotFound(f'relation "{name}" does not exist', sqlstate="42P01")
         return found[0]
+
+    async def definitions(self, timeout: float | None = None) -> list[Definition]:
+        """Returns all objects of the schema, by their ids. A schema change between two pages may show in part."""
+        found: list[Definition] = []
+
+        def question(number: int, ms: int) -> protocol.AskDefinitions:
+            return protocol.AskDefinitions(number, found[-1].id if found else 0, ms)
+
+        while page := (await self._ask(question, protocol.DefinitionsAre, timeout)).definitions:
+            found.extend(page)
+        return found
 
     async def shards(self, timeout: float | None = None) -> list[Shard]:
         """Returns every shard with its slots and nodes, `s0` first."""

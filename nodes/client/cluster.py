@@ -126,6 +126,7 @@ class Cluster:
     commits = _blocking(Calls.commits)
     note = _blocking(Calls.note)
     tables = _blocking(Calls.tables)
+    definitions = _blocking(Calls.definitions)
     table = _blocking(Calls.table)
     shards = _blocking(Calls.shards)
     transfer_leader = _blocking(Calls.transfer_leader)

@@ -69,9 +69,15 @@ class Catalog:
         return self._engine is not None and any(self._engine.defined_at(table) > ts for table in tables)
 
     @property
+    def objects(self) -> list[TableDef]:
+        """Returns the entries that users have created and that are complete, in any order."""
+        entries = [] if self._engine is None else self._engine.tables()
+        return [each for each in entries if not each.builder and each.id != CATALOG_TABLE]
+
+    @property
     def users(self) -> dict[str, TableDef]:
         """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
         if self._engine is not None and self._users[0] != self.version:
-            tables = [t for t in self._engine.tables() if t.kind == TABLE and not t.builder and t.id != CATALOG_TABLE]
+            tables = [each for each in self.objects if each.kind == TABLE]
             self._users = (self.version, {table.name: table for table in sorted(tables, key=lambda table: table.name)})
         return self._users[1]

@@ -1,4 +1,4 @@
-"""Lists tables and shards for clients, in the types of `nodes.requests`.
+"""Lists tables, definitions and shards for clients, in the types of `nodes.requests`.
 
 *Left out*: the expressions of CHECKs, which are stored in the engine's dialect, and the catalog's own table.
 """
@@ -6,16 +6,19 @@
 from __future__ import annotations
 
 import bisect
+import heapq
 
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.surroundings import Surroundings
-from nodes.requests import Shard, Table, TableColumn
+from nodes.requests import Definition, Shard, Table, TableColumn
+from nodes.sql.ddl.older import described_for_mirror
 from nodes.sql.keys import slots_of_shard
-from nodes.sql.schema import ColumnDef, TableDef
+from nodes.sql.schema import TABLE, ColumnDef, Index, TableDef
 from nodes.sql.types import to_client
 from nodes.wire.protocol import AskTables
 
 MOST_TABLES = 500
+PAGE_CHARACTERS = 250_000  # of the scripts in a page of definitions
 
 
 def tables(catalog: Catalog, asked: AskTables) -> list[Table]:
@@ -27,6 +30,26 @@ def tables(catalog: Catalog, asked: AskTables) -> list[Table]:
     first = bisect.bisect_right(names, asked.after)
     page = names[first : first + max(0, min(asked.most, MOST_TABLES))]
     return [_table(catalog.users[name]) for name in page]
+
+
+def definitions(catalog: Catalog, after: int) -> list[Definition]:
+    """Returns a page of the objects whose ids are above `after`. It is empty only if there are none."""
+    later = [each for each in catalog.objects if each.id > after]
+    page, characters = list[Definition](), 0
+    for entry in heapq.nsmallest(MOST_TABLES, later, key=lambda each: each.id):
+        page.append(_definition(entry if entry.sql_name else described_for_mirror(entry)))
+        characters += len(page[-1].script)
+        if characters > PAGE_CHARACTERS:
+            break
+    return page
+
+
+def _definition(entry: TableDef) -> Definition:
+    kind = "primary key" if isinstance(entry.detail, Index) and entry.detail.is_primary else entry.kind
+    has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
+    shard_by = [entry.columns[at].name for at in entry.shard_by] if has_shard_key else []
+    needs = list(entry.needs)
+    return Definition(entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by)
 
 
 def shards(around: Surroundings) -> list[Shard]:

@@ -27,6 +27,7 @@ from nodes.wire.credentials import CLIENT, OPERATOR, Secrets
 from nodes.wire.protocol import (
     COMMIT,
     AskCommits,
+    AskDefinitions,
     AskFate,
     AskMetrics,
     AskShards,
@@ -39,6 +40,7 @@ from nodes.wire.protocol import (
     Cancel,
     ChangeNodes,
     CommitsAre,
+    DefinitionsAre,
     Done,
     Failed,
     FateIs,
@@ -142,8 +144,8 @@ class Clients:
         gateway = self._gateway()
         if gateway is None:
             _send(connection, Failed(message.number, not_founded().info))
-        elif isinstance(message, AskTables):
-            self._on_ask_tables(gateway, connection, message)
+        elif isinstance(message, AskTables | AskDefinitions):
+            self._on_ask_schema(gateway, connection, message)
         elif isinstance(message, AskShards):
             _send(connection, ShardsAre(message.number, listing.shards(gateway.surroundings)))
         elif isinstance(message, TransferLeader):
@@ -223,12 +225,14 @@ class Clients:
         else:
             order(None)
 
-    def _on_ask_tables(self, gateway: Gateway, connection: Connection, message: AskTables) -> None:
+    def _on_ask_schema(self, gateway: Gateway, connection: Connection, message: AskTables | AskDefinitions) -> None:
         def then(error: StoreError | None) -> None:
             if error is not None:
                 _send(connection, Failed(message.number, error.info))
-            else:
+            elif isinstance(message, AskTables):
                 _send(connection, TablesAre(message.number, listing.tables(gateway.catalog, message)))
+            else:
+                _send(connection, DefinitionsAre(message.number, listing.definitions(gateway.catalog, message.after)))
 
         gateway.inquiries.refresh_catalog(deadline_after(gateway.surroundings.now, message.timeout_ms), then)
 

@@ -16,6 +16,7 @@ from nodes.metrics.samples import Sample
 from nodes.requests import (
     Begun,
     Commits,
+    Definition,
     Fate,
     Leadership,
     Nodes,
@@ -223,6 +224,19 @@ class TablesAre(msgspec.Struct, array_like=True, tag=31):
     tables: list[Table]
 
 
+class AskDefinitions(Asked, array_like=True, tag=38):
+    """Asks for the next objects of the schema whose ids are above `after`. It is answered like AskTables."""
+
+    number: int
+    after: int = 0
+    timeout_ms: int = 10_000
+
+
+class DefinitionsAre(msgspec.Struct, array_like=True, tag=39):
+    number: int
+    definitions: list[Definition]
+
+
 class AskShards(Asked, array_like=True, tag=32):
     """Asks for all shards, in the order of their numbers. The answer is ShardsAre or Failed."""
 
@@ -297,9 +311,9 @@ WorkloadQuestion = AskRunning | AskStatistics | AskSizes | Cancel
 
 FromClient = (
     Call | Begin | Within | AskFate | AskStatus | AskTransactions | AskTrace | AskTables | AskShards | TransferLeader
-    | ChangeNodes | KeepNotes | AskCommits | AskMetrics | WorkloadQuestion | SearchTransactions
+    | ChangeNodes | KeepNotes | AskCommits | AskMetrics | WorkloadQuestion | SearchTransactions | AskDefinitions
 )  # fmt: skip
 ToClient = (
     Named | Done | Opened | Ran | Failed | FateIs | StatusIs | TransactionsAre | TraceIs | TablesAre | ShardsAre
-    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre | WorkloadIs
+    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre | WorkloadIs | DefinitionsAre
 )  # fmt: skip

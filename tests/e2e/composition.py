@@ -24,7 +24,8 @@ COMPOSE = FOLDER / "compose.yaml"
 OURS = "txstore"
 # Beat has no health check. If it stops, the checks that it schedules become stale.
 SILENT = "beat"
-CREDENTIALS = {"web": {FILES[CLIENT]}, "worker": {FILES[CLIENT], FILES[OPERATOR]}}  # a node has all
+# A node has all credentials.
+CREDENTIALS = {"web": {FILES[CLIENT]}, "sql": {FILES[CLIENT]}, "worker": {FILES[CLIENT], FILES[OPERATOR]}}
 MONITORING = {"prometheus": "9090", "alertmanager": "9093", "grafana": "3000"}  # the profile, with its ports
 HEALTHY, COMPLETED = "service_healthy", "service_completed_successfully"
 VARIABLE = re.compile(r"\$(?:(\$)|\{(\w+):-([^}]*)\}|(.?))")
@@ -131,12 +132,12 @@ def _script() -> str:
 
 
 def _ports(compose: Compose) -> Iterator[str]:
-    """Only the web server and the monitoring servers are reached from the host, and only on 127.0.0.1."""
+    """Only the web, SQL and monitoring servers are reached from the host, and only on 127.0.0.1."""
     for name, service in compose["services"].items():
         for port in service.get("ports", []):
             host, _, rest = port.partition(":")
             inner = rest.rpartition(":")[2]
-            wanted = service["environment"]["TXSTORE_WEB_PORT"] if name == "web" else MONITORING.get(name)
+            wanted = MONITORING.get(name) or service.get("environment", {}).get(f"TXSTORE_{name.upper()}_PORT")
             if host != "127.0.0.1" or inner != wanted:
                 yield f"{name}: publishes {port}"
 

@@ -136,6 +136,16 @@ def test_money_moves_through_the_web_server_of_the_composition(running):
         assert int(cluster.query("SELECT SUM(balance) FROM accounts")[0][0]) == 60
 
 
+def test_the_sql_server_of_the_composition_lets_the_admin_in(running):
+    wait_ready(running)
+    running.wait_healthy("sql")
+    password = (running.directory / "secrets" / "admin-password").read_text().strip()
+    with psycopg.connect(
+        f"host={running.address('sql')} port=5433 user=admin dbname=txstore", password=password
+    ) as sql:
+        assert sql.execute("SELECT 6 * %s", [7]).fetchall() == [(42,)]
+
+
 def test_the_web_server_of_the_composition_has_the_documentation(running):
     wait_ready(running)
     status, text = ask(running, "GET", "/docs/errors")

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from monitoring.checks.collect import SOURCES
 from monitoring.checks.rules import CHECKS, MIB, Check, Sight, Trial, check_named
 from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing
 from tests.monitoring.cluster import group, node, status
@@ -181,6 +182,6 @@ def test_an_invalid_threshold_is_refused_with_an_explanation(name, thresholds, w
 def test_every_check_has_a_name_a_title_and_one_source():
     for name, check in CHECKS.items():
         assert issubclass(check, Check)
-        assert (check.name, check.source in ("status", "metrics", "canary", "databases", "invariants")) == (name, True)
+        assert (check.name, check.source in SOURCES) == (name, True)
         assert check.title
         assert check.__doc__

@@ -7,6 +7,7 @@ ImproperlyConfigured before anything is opened. Messages name the variable, but 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -100,6 +101,12 @@ def sql_certificate(environment: Mapping[str, str]) -> tuple[str, str] | None:
     if bool(certificate) != bool(key):
         raise ImproperlyConfigured("TXSTORE_SQL_CERTIFICATE and TXSTORE_SQL_KEY must be set together.")
     return (certificate, key) if key else None
+
+
+def backups(environment: Mapping[str, str]) -> Path | None:
+    """Returns the folder for scheduled backups, or None if there are none."""
+    folder = environment.get("TXSTORE_BACKUPS")
+    return Path(folder).absolute() if folder else None
 
 
 def refuse_addresses(addresses: Sequence[str]) -> None:

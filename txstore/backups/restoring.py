@@ -1,0 +1,83 @@
+"""Restores a backup into a cluster, and reads all rows back to compare them.
+
+*Invariant*: nothing is written unless all files are intact, and the cluster has none of the backup's names.
+"""
+
+from __future__ import annotations
+
+import gzip
+from functools import partial
+from pathlib import Path
+from typing import IO, cast
+
+from nodes.client import Cluster
+from nodes.client.bulk.calls import Progress
+from nodes.errors import StoreError
+from txstore.backups import archive, schema
+from txstore.backups.archive import BackupError, Manifest, TableFile, Tally
+from txstore.backups.jobs import TIMEOUT_S, Jobs
+from txstore.machine.scratch import scratch_cluster
+
+SCHEMA_CHANGE_S = 1_800.0  # a foreign key checks all rows
+_INCOMPLETE = "The restore is incomplete: begin again with an empty cluster"
+
+
+def restore(cluster: Cluster, backup: Path, jobs: Jobs) -> Manifest:
+    """Raises BackupError, whose message says whether the cluster has changed."""
+    try:
+        manifest = archive.verified(backup)
+        present = {each.name for each in cluster.definitions(TIMEOUT_S)}
+        if taken := [each for each in manifest.definitions if each.name in present]:
+            raise BackupError(f"the cluster already has the {taken[0].kind} {taken[0].name}: restore into an empty one")
+    except (BackupError, StoreError, OSError) as error:
+        raise BackupError(f"{error}. Nothing was restored") from error
+    try:
+        _fill(cluster, backup, manifest, jobs)
+    except (BackupError, StoreError, OSError) as error:
+        raise BackupError(f"{error}. {_INCOMPLETE}") from error
+    return manifest
+
+
+def drill(backup: Path, jobs: Jobs) -> Manifest:
+    """Restores the backup into a temporary cluster. Raises BackupError, or ImproperlyConfigured if none starts."""
+    jobs.show("starting a temporary cluster", 0)
+    with (
+        scratch_cluster() as (home, _),
+        Cluster.connect(",".join(home.node_addresses()), secret=home.cluster_secret_file) as cluster,
+    ):
+        return restore(cluster, backup, jobs)
+
+
+def _fill(cluster: Cluster, backup: Path, manifest: Manifest, jobs: Jobs) -> None:
+    jobs.show("creating the schema", 0)
+    _change_schema(cluster, schema.before_rows(manifest.definitions))
+    jobs.run("loading", partial(_load, cluster, backup), manifest.tables)
+    jobs.show("checking foreign keys", manifest.row_count)
+    _change_schema(cluster, schema.after_rows(manifest.definitions))
+    for each in manifest.sequences:
+        params = [each.sql_name.replace("'", "''"), each.last_value, each.is_called]
+        cluster.execute("SELECT setval('{}', {}, {})".format(*params), timeout=TIMEOUT_S)
+    jobs.run("comparing", partial(_compare, cluster), manifest.tables)
+
+
+def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
+    for statements in requests:
+        try:
+            cluster.execute_many([(sql, []) for sql in statements], timeout=SCHEMA_CHANGE_S)
+        except StoreError as error:
+            raise BackupError(f"{error}, in: {statements[max(0, error.info.statement)][:200]}") from error
+
+
+def _load(cluster: Cluster, backup: Path, table: TableFile, progress: Progress) -> None:
+    with gzip.open(backup / table.file) as file:
+        try:
+            cluster.load(table.table, cast(IO[bytes], file), "jsonl", progress=progress, timeout=TIMEOUT_S)
+        except StoreError as error:
+            raise BackupError(f"{table.table} was not loaded: {error}") from error
+
+
+def _compare(cluster: Cluster, table: TableFile, progress: Progress) -> None:
+    cluster.unload(table.table, tally := Tally(), "jsonl", progress, TIMEOUT_S)
+    if tally.rows != table.rows:
+        counts = f"it has {tally.rows.count:,} rows, and the backup has {table.rows.count:,}"
+        raise BackupError(f"the restored table {table.table} differs from the backup; {counts}")

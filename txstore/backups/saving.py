@@ -1,0 +1,61 @@
+"""Writes a backup of the running store.
+
+*Invariant*: all rows and sequences are read at one timestamp, and the schema is the same before and after it.
+"""
+
+from __future__ import annotations
+
+import gzip
+from functools import partial
+from pathlib import Path
+
+from nodes.client import Cluster
+from nodes.client.bulk.calls import Progress
+from nodes.errors import SnapshotTooOld
+from nodes.requests import Definition
+from txstore.backups import archive, schema
+from txstore.backups.archive import BackupError, Manifest, SequenceState, TableFile, Tally
+from txstore.backups.jobs import TIMEOUT_S, Jobs
+
+
+def back_up(cluster: Cluster, folder: Path, jobs: Jobs, keep: int = 0) -> tuple[Path, Manifest]:
+    """Adds a backup to the folder, and then deletes all but the newest `keep`, unless that is 0.
+
+    Raises BackupError, StoreError or OSError. No backup is deleted before the new one is complete.
+    """
+    with archive.locked(folder):
+        with archive.written(folder) as (part, backup):
+            try:
+                manifest = _save(cluster, part, jobs)
+            except SnapshotTooOld as error:
+                raise BackupError("it took longer than the history is kept: raise history_kept_ms") from error
+            archive.write_manifest(part, manifest)
+        older = [name for name in archive.names_in(folder) if name != backup.name]
+        for name in older[::-1][keep - 1 :] if keep else ():
+            archive.delete(folder / name)
+    return backup, manifest
+
+
+def _save(cluster: Cluster, part: Path, jobs: Jobs) -> Manifest:
+    definitions = schema.of_users(cluster.definitions(TIMEOUT_S))
+    ts = cluster.query("SELECT count(*) FROM txstore_tables", timeout=TIMEOUT_S).session_token
+    sequences = [_sequence(cluster, ts, each.sql_name) for each in definitions if each.kind == schema.SEQUENCE]
+    tables = [each for each in definitions if each.kind == schema.TABLE]
+    files = jobs.run("saving", partial(_save_table, cluster, ts, part), tables)
+    if schema.of_users(cluster.definitions(TIMEOUT_S)) != definitions:
+        raise BackupError("the schema has changed meanwhile: try again")
+    return Manifest(archive.FORMAT, ts, definitions, files, sequences)
+
+
+def _sequence(cluster: Cluster, ts: int, sql_name: str) -> SequenceState:
+    ((last_value, is_called),) = cluster.query(
+        f"SELECT last_value, is_called FROM {sql_name}", timeout=TIMEOUT_S, as_of=ts
+    )
+    return SequenceState(sql_name, int(last_value), bool(is_called))
+
+
+def _save_table(cluster: Cluster, ts: int, part: Path, table: Definition, progress: Progress) -> TableFile:
+    path = part / f"{table.id}.jsonl.gz"
+    with gzip.open(path, "wb", compresslevel=1) as file:
+        cluster.unload(table.name, tally := Tally(file), "jsonl", progress, TIMEOUT_S, ts)
+    return TableFile(table.name, path.name, archive.sha256_of(path), tally.rows)

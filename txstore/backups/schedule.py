@@ -1,0 +1,37 @@
+"""Keeps backups in the folder that TXSTORE_BACKUPS names, and tells the health check about them."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+from django.conf import settings
+from django.utils import timezone
+
+from monitoring.checks.backups import Backups
+from txstore import store
+from txstore.backups import archive
+from txstore.backups.jobs import Jobs
+from txstore.backups.saving import back_up
+
+
+def back_up_if_due(every_hours: float, keep: int) -> Path | None:
+    """Returns the new backup. Raises ValueError for wrong arguments, and what `back_up` raises."""
+    if type(keep) is not int or keep < 1 or type(every_hours) not in (int, float) or not 0 < every_hours < math.inf:
+        raise ValueError("keep must be a whole number of at least 1, and every_hours must be a positive number")
+    found = condition()
+    if found is None or (found.newest and found.age_s < every_hours * 3_600):
+        return None
+    return back_up(store.cluster(), settings.BACKUPS, Jobs(at_once=2), keep)[0]
+
+
+def condition() -> Backups | None:
+    """Returns None unless backups are scheduled. It ignores backups from the future, which a wrong clock has made."""
+    if settings.BACKUPS is None:
+        return None
+    try:
+        ages = {name: timezone.now() - archive.time_of(name) for name in archive.names_in(settings.BACKUPS)}
+    except (OSError, ValueError) as error:
+        return Backups(why=str(error))
+    past = [Backups(name, age.total_seconds()) for name, age in ages.items() if age.total_seconds() >= 0]
+    return past[-1] if past else Backups()

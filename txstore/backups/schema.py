@@ -1,0 +1,59 @@
+"""Turns the definitions of a schema into the requests that create it again."""
+
+from __future__ import annotations
+
+from graphlib import TopologicalSorter
+
+from nodes.requests import Definition
+from nodes.tokens import tokens_of
+
+TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
+# These tables belong to the running cluster: its health checks, and its decisions for other databases.
+_OWN = ("txstore_canary", "txstore_decisions", "txstore_selfcheck_")
+MOST_STATEMENTS = 500  # in one request; a wide table may have more comments
+
+Requests = list[list[str]]
+
+
+def of_users(definitions: list[Definition]) -> list[Definition]:
+    """Leaves out txstore's own tables, and whatever needs them."""
+    own: set[str] = set()
+    for each in _in_order(definitions):
+        if each.name.startswith(_OWN) or own.intersection(each.needs):
+            own.add(each.name)
+    return [each for each in definitions if each.name not in own]
+
+
+def before_rows(definitions: list[Definition]) -> Requests:
+    """A table is created together with its primary key, so that it can have its shard key at once."""
+    keys = {each.needs[0]: each for each in definitions if each.kind == PRIMARY_KEY}
+    requests = []
+    for each in _in_order(definitions):
+        if each.kind not in (PRIMARY_KEY, FOREIGN_KEY):
+            first, *others = _statements(each.script)
+            if each.shard_by:
+                first += f" SHARD BY ({', '.join(map(_quoted, each.shard_by))})"
+            listed = [first, *(_statements(keys[each.name].script) if each.name in keys else ()), *others]
+            requests += [listed[at : at + MOST_STATEMENTS] for at in range(0, len(listed), MOST_STATEMENTS)]
+    return requests
+
+
+def after_rows(definitions: list[Definition]) -> Requests:
+    """Foreign keys come last, so that tables and rows can be loaded in any order."""
+    return [_statements(each.script) for each in definitions if each.kind == FOREIGN_KEY]
+
+
+def _in_order(definitions: list[Definition]) -> list[Definition]:
+    named = {each.name: each for each in definitions}
+    needs = {each.name: [name for name in each.needs if name in named] for each in definitions}
+    return [named[name] for name in TopologicalSorter(needs).static_order()]
+
+
+def _statements(script: str) -> list[str]:
+    ends = [token.start for token in tokens_of(script) if token.word == ";"]
+    parts = (script[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(script)], strict=True))
+    return [part.strip() for part in parts if part.strip()]
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
