@@ -40,8 +40,8 @@ SCHEMA = [
     "CREATE TABLE log (line text DEFAULT 'none', at timestamptz)",
     "CREATE TABLE empty (id jsonb PRIMARY KEY)",
     "CREATE VIEW bosses AS SELECT name, boss FROM people GROUP BY name",
-    "CREATE DOMAIN age AS int CHECK (VALUE >= 0)",
-    "ALTER TABLE people DROP old, ADD age age",
+    "CREATE DOMAIN years AS int CHECK (VALUE >= 0)",
+    "ALTER TABLE people DROP old, ADD age years",
     "CREATE INDEX ON people (lower(mail)) WHERE age > 0",
     "COMMENT ON COLUMN people.mail IS 'private; really'",
     "CREATE TABLE txstore_selfcheck_1 (id serial PRIMARY KEY)",
@@ -92,7 +92,8 @@ def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
     killed = threading.Lock()
 
     def transfer(*_: object) -> None:
-        source.execute_many([(MOVE, [-1, 1]), (MOVE, [1, ACCOUNTS]), ("INSERT INTO log DEFAULT VALUES", [])], WAIT_S)
+        steps = [(MOVE, [-1, 1]), (MOVE, [1, ACCOUNTS]), ("INSERT INTO log DEFAULT VALUES", [])]
+        source.execute_many(steps, timeout=WAIT_S)
 
     def kill_once(step: str, rows: int) -> None:
         if step == "loading" and rows and killed.acquire(blocking=False):
@@ -114,9 +115,7 @@ def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
             target.execute("DELETE FROM people WHERE name = 'z'", timeout=WAIT_S)
 
 
-def test_a_wrong_backup_is_refused_and_wrong_rows_are_found(
-    source: Cluster, empty: LocalCluster, tmp_path: Path
-) -> None:
+def test_damage_is_refused_and_wrong_rows_are_found(source: Cluster, empty: LocalCluster, tmp_path: Path) -> None:
     backup, manifest = back_up(source, tmp_path / "backups", Jobs())
     with pytest.raises(BackupError, match=r"already has the .* Nothing was restored"):
         restore(source, backup, Jobs())
@@ -170,9 +169,9 @@ def test_the_schedule_keeps_the_newest_backups_and_the_check_judges_their_age(
     assert (tmp_path / "of someone else").exists()
 
 
-def test_the_commands_of_the_guide_run(nodes: LocalCluster, tmp_path: Path) -> None:
-    script = "".join(code for code, _ in examples(ROOT / "docs" / "backups.md", "sh"))
-    environment = {**os.environ, "TXSTORE_HOME": str(nodes.directory), "TMPDIR": str(tmp_path)}
+def test_the_commands_of_the_guide_run(nodes: LocalCluster) -> None:
+    script = "".join(code for code, _ in examples(ROOT / "docs" / "backups.md", "sh")) + "rm -r $BACKUPS"
+    environment = {**os.environ, "TXSTORE_HOME": str(nodes.directory)}
     ended = subprocess.run(["sh", "-ec", script], cwd=ROOT, env=environment, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     assert "in a temporary cluster" in ended.stdout

@@ -1,5 +1,7 @@
 """Restores a backup into a cluster, and reads all rows back to compare them.
 
+Every write has an idempotency key, so that the client can repeat it if a node dies.
+
 *Invariant*: nothing is written unless all files are intact, and the cluster has none of the backup's names.
 """
 
@@ -9,6 +11,7 @@ import gzip
 from functools import partial
 from pathlib import Path
 from typing import IO, cast
+from uuid import uuid4
 
 from nodes.client import Cluster
 from nodes.client.bulk.calls import Progress
@@ -55,15 +58,16 @@ def _fill(cluster: Cluster, backup: Path, manifest: Manifest, jobs: Jobs) -> Non
     jobs.show("checking foreign keys", manifest.row_count)
     _change_schema(cluster, schema.after_rows(manifest.definitions))
     for each in manifest.sequences:
-        params = [each.sql_name.replace("'", "''"), each.last_value, each.is_called]
-        cluster.execute("SELECT setval('{}', {}, {})".format(*params), timeout=TIMEOUT_S)
+        name = each.sql_name.replace("'", "''")
+        steps = [(f"SELECT setval('{name}', {each.last_value}, {each.is_called})", ())]
+        cluster.execute_many(steps, timeout=TIMEOUT_S, idempotency_key=uuid4())
     jobs.run("comparing", partial(_compare, cluster), manifest.tables)
 
 
 def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
     for statements in requests:
         try:
-            cluster.execute_many([(sql, []) for sql in statements], timeout=SCHEMA_CHANGE_S)
+            cluster.execute_many([(sql, []) for sql in statements], timeout=SCHEMA_CHANGE_S, idempotency_key=uuid4())
         except StoreError as error:
             raise BackupError(f"{error}, in: {statements[max(0, error.info.statement)][:200]}") from error
 

@@ -126,8 +126,9 @@ class BulkCalls(ABC):
                     return Unloaded(count, page.session_token)
 
     async def _layout(self, table: str, timeout: float | None) -> Layout:
-        reply = await self.submit(self._request([statement(DESCRIBE, [table])], timeout))
-        return Layout(table, reply.results[0].rows)
+        request = self._request([statement(DESCRIBE, [table])], timeout)
+        request.read_only = True  # so it is sent again after a lost answer
+        return Layout(table, (await self.submit(request)).results[0].rows)
 
     async def _commit(self, batch: Batch, key: UUID, timeout: float | None) -> None:
         try:
