@@ -151,6 +151,7 @@ services:
   beat:
     <<: *front
     command: [python, -m, celery, --app, txstore.celery, beat, --pidfile=]
+    secrets: [cluster-secret, django-secret-key, database-url, broker-url]
     depends_on: *after-broker
 
   redis:

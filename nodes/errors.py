@@ -3,7 +3,8 @@
     StoreError
     ├── BadRequest        400  the request's fault; nothing happened          (sqlstate says what)
     ├── Conflict          409  aborted: conflict, wounded, constraint, expectation
-    ├── LockNotAvailable  409  a statement with NOWAIT met a locked row; nothing happened
+    ├── LockNotAvailable  409  a row (with NOWAIT) or a named lock is taken; nothing happened
+    ├── LockLost          409  the lease of a named lock has ended; nothing happened
     ├── SnapshotTooOld    409  a read below the horizon: that history is gone
     ├── Forbidden         403  it belongs to another user, or needs a permission; nothing happened
     ├── NotFound          404  no such transaction
@@ -145,9 +146,16 @@ class TransactionAborted(StoreError):
 
 
 class LockNotAvailable(StoreError):
-    """A statement with NOWAIT met another transaction's lock and did not happen. The client never retries it."""
+    """A statement with NOWAIT met another transaction's lock, or a named lock was not free in time. Nothing happened,
+    and the client never retries it."""
 
     status, code, sqlstate = 409, "lock_not_available", "55P03"
+
+
+class LockLost(StoreError):
+    """The lease of a named lock has expired or was released, so another may hold the lock. Nothing happened."""
+
+    status, code, sqlstate = 409, "lock_lost", "55000"
 
 
 class SnapshotTooOld(StoreError):
@@ -244,6 +252,6 @@ class StoreDamaged(ReplicaStopped):
 _CLASSES: list[type[StoreError]] = [
     BadRequest, NotSupported, Conflict, ConstraintViolation, ExpectationFailed, TransactionAborted, Forbidden, NotFound,
     TooLarge, LockNotAvailable, SnapshotTooOld, KeyReused, TooManyRequests, Unavailable, OutcomeUnknown, ResultsLost,
-    AuthenticationFailed,
+    AuthenticationFailed, LockLost,
 ]  # fmt: skip
 _CLASS_OF_CODE = {cls.code: cls for cls in _CLASSES}

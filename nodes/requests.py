@@ -57,7 +57,9 @@ class Statement(msgspec.Struct, array_like=True):
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
     repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
 
-    The last three fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
+    If it `gets_time`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
+
+    Three fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
     If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
     system catalogs name every object with its schema.
     """
@@ -72,6 +74,7 @@ class Statement(msgspec.Struct, array_like=True):
     as_text: bool = False
     is_described: bool = False
     is_qualified: bool = False
+    gets_time: bool = False
 
 
 class Request(msgspec.Struct, array_like=True):

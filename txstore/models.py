@@ -1,4 +1,4 @@
-"""Defines the store's permissions, the log of operations, the worker's orders, and the passwords for SQL."""
+"""Defines the store's permissions, the log of operations, the worker's orders, SQL passwords, and services."""
 
 from __future__ import annotations
 
@@ -70,3 +70,27 @@ class SqlPassword(models.Model):
 
     def __str__(self) -> str:
         return f"the SQL password of user {self.pk}"
+
+
+class ServiceInstance(models.Model):
+    """Registers one instance of a service (txstore/services/). `passed_at` is when its check last passed."""
+
+    TTL, HTTP, TCP = "ttl", "http", "tcp"
+
+    service = models.CharField(max_length=100)
+    name = models.CharField(max_length=100)
+    owner = models.ForeignKey(settings.AUTH_USER_MODEL, models.CASCADE)
+    address = models.CharField(max_length=260)
+    kind = models.CharField(max_length=4, help_text="how it is checked")
+    path = models.CharField(max_length=200, help_text="what an HTTP check asks for")
+    ttl_s = models.PositiveIntegerField()
+    registered_at = models.DateTimeField()
+    passed_at = models.DateTimeField(null=True)
+    failure = models.CharField(max_length=200, blank=True, help_text="why the last probe failed")
+
+    class Meta:
+        default_permissions = ()
+        constraints = [models.UniqueConstraint(fields=["service", "name"], name="txstore_instance_once")]
+
+    def __str__(self) -> str:
+        return f"{self.name} of {self.service}"

@@ -23,7 +23,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import ParamSpec, TypeVar, overload
 
-from nodes.client import Transaction
+from nodes.client import Lock, Transaction
 from nodes.errors import StoreError
 from txstore.client import cluster
 from txstore.client.blocks import Blocks
@@ -53,7 +53,7 @@ class Scope:
     @property
     def txn(self) -> Transaction:
         if self._txn is None:
-            txn = cluster().transaction()
+            txn = cluster().transaction(fence=fences.get())
             txn.begin()
             self._txn = txn
         return self._txn
@@ -67,6 +67,8 @@ class Scope:
 
 
 _scope: ContextVar[Scope | None] = ContextVar("txstore.transactional", default=None)
+fences: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.fences", default=())
+"""Holds the locks of the enclosing `locked` functions, which fence every transaction that begins within them."""
 
 
 def current() -> Transaction:
@@ -137,7 +139,7 @@ def _run(function: Callable[[], T], timeout: float | None) -> T:
         with entered(scope):
             return function()
 
-    found = cluster().run(once, timeout=timeout)
+    found = cluster().run(once, timeout=timeout, fence=fences.get())
     assert scope is not None, "what was committed has run"
     follow(scope)
     return found
@@ -146,7 +148,7 @@ def _run(function: Callable[[], T], timeout: float | None) -> T:
 @contextmanager
 def _begun(timeout: float | None) -> Iterator[Transaction]:
     """Runs a block in a new transaction."""
-    with cluster().transaction(timeout) as txn:
+    with cluster().transaction(timeout, fence=fences.get()) as txn:
         scope = Scope(txn)
         with entered(scope):
             yield txn

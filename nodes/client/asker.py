@@ -17,14 +17,14 @@ from nodes.wire.protocol import Failed, FromClient
 class Asker:
     """User 0 is the program that holds the cluster secret. Raises BadRequest if `user` does not fit in an id."""
 
-    __slots__ = ("_pool", "_user", "surroundings")
+    __slots__ = ("_pool", "user", "surroundings")
 
     def __init__(self, pool: Pool, user: int) -> None:
         if not 0 <= user <= ids.MAX_USER:
             raise BadRequest(f"a user is a number from 0 to {ids.MAX_USER}, not {user}; nothing was asked")
         self.surroundings = pool.surroundings
         self._pool = pool
-        self._user = user
+        self.user = user
 
     def age_of(self, id: str) -> str:
         """Returns the age that retries inherit from this attempt, or "" if a faulty node sent an invalid id."""
@@ -54,7 +54,7 @@ class Asker:
 
         def of_user(number: int) -> FromClient:
             message = question(number)
-            message.user = self._user
+            message.user = self.user
             return message
 
         return self._pool.ask(candidates, of_user, answer, begin, until, gives_up)

@@ -3,7 +3,7 @@
 `nodes.client.aio.Cluster` is this class, and `nodes.client.Cluster` wraps each method as a blocking one. Every call
 returns within its timeout or raises an error of `nodes.errors`, whose `info.outcome` says whether it happened. The work
 is done in `submission` (one-shot requests), `session` (interactive transactions), `questions` and `pool`. The
-calls for many rows are in `bulk`.
+calls for many rows are in `bulk`, and those for named locks in `locks`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from nodes.client.arguments import Age, Past
 from nodes.client.asker import Asker
 from nodes.client.bulk.calls import BulkCalls
 from nodes.client.exchange import Answer
+from nodes.client.locks.calls import LockCalls
+from nodes.client.locks.table import Fence, fenced
 from nodes.client.pool import Limits, Pool
 from nodes.client.questions import Question, ask, ask_fate
 from nodes.client.session import Interactive, retried
@@ -58,7 +60,7 @@ TABLES_PER_PAGE = 500
 T = TypeVar("T")
 
 
-class Calls(BulkCalls):
+class Calls(BulkCalls, LockCalls):
     """Talks to one cluster. `timeout` is the default for each call, in seconds."""
 
     _surroundings: type[Surroundings]  # the default, which the blocking and the asyncio subclass each set
@@ -106,10 +108,16 @@ class Calls(BulkCalls):
         """Closes the idle connections. Later calls raise Unavailable."""
         self._pool.close()
 
-    async def submit(self, request: Request, in_order: bool = False) -> Reply:
+    async def submit(self, request: Request, in_order: bool = False, fence: Fence = "") -> Reply:
         """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its fate stays unknown. With
-        `in_order`, it goes to the first address that answers, instead of the best gateway."""
-        return await Submission(self._asker, request, in_order).run()
+        `in_order`, it goes to the first address that answers, instead of the best gateway. With a `fence`, which is a
+        lock or the id of its lease, it raises LockLost unless that lock is held."""
+        if fence in ("", ()):
+            return await Submission(self._asker, request, in_order).run()
+        with fenced(request.statements, fence) as statements:
+            reply = await self.submit(msgspec.structs.replace(request, statements=statements), in_order)
+        del reply.results[len(request.statements) :]
+        return reply
 
     async def execute(
         self,
@@ -118,11 +126,12 @@ class Calls(BulkCalls):
         expect_rows: int = -1,
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
+        fence: Fence = "",
     ) -> Result:
         """Runs one statement as a transaction. Raises ResultsLost if it committed but the reply was lost. With an
         `idempotency_key` it happens at most once, and every repeat returns the same result."""
         request = self._request([statement(sql, params, expect_rows)], timeout, idempotency_key)
-        return _only_result(await self.submit(request))
+        return _only_result(await self.submit(request, fence=fence))
 
     async def execute_many(
         self,
@@ -133,14 +142,14 @@ class Calls(BulkCalls):
         as_of: Past = "",
         max_staleness: Age = 0,
         session_token: int | str = 0,
+        fence: Fence = "",
     ) -> Reply:
         """Runs several statements as one transaction, in one round trip. `expect_rows` is the default for each. With an
         `idempotency_key` they happen at most once, and the reply's `repeated` says that an earlier call ran them. See
         `query` for `session_token`, and for `as_of` and `max_staleness`, which allow only SELECTs."""
-        steps = listed(statements, expect_rows)
-        return await self.submit(
-            self._request(steps, timeout, idempotency_key, as_of, arguments.staleness_ms(max_staleness), session_token)
-        )
+        steps, staleness_ms = listed(statements, expect_rows), arguments.staleness_ms(max_staleness)
+        request = self._request(steps, timeout, idempotency_key, as_of, staleness_ms, session_token)
+        return await self.submit(request, fence=fence)
 
     async def query(
         self,
@@ -164,25 +173,30 @@ class Calls(BulkCalls):
         reply = await self.submit(request)
         return Rows(_only_result(reply), reply.session_token)
 
-    def transaction(self, timeout: float | None = None, age: str = "") -> Interactive:
+    def transaction(self, timeout: float | None = None, age: str = "", fence: Fence = "") -> Interactive:
         """Returns an interactive transaction, which `with` begins and commits. `timeout` applies to each call in it. To
         keep the priority of an aborted transaction, pass its error's `info.detail["age"]` as `age`."""
         seconds = self._seconds(timeout)
-        return Interactive(self._asker, lambda: seconds, age)
+        return Interactive(self._asker, lambda: seconds, age, fence=fence)
 
-    def opened(self, id: str, timeout: float | None = None) -> Interactive:
+    def opened(self, id: str, timeout: float | None = None, fence: Fence = "") -> Interactive:
         """Attaches to an open transaction, which another client may have begun. Raises NotFound for an invalid id. Its
         requests are not numbered, so a statement whose reply is lost raises Unavailable and may have run."""
         seconds = self._seconds(timeout)
-        return Interactive(self._asker, lambda: seconds, id=arguments.checked_id(id, allows_key=False))
+        return Interactive(self._asker, lambda: seconds, id=arguments.checked_id(id, allows_key=False), fence=fence)
 
     async def run(
-        self, function: Callable[..., Awaitable[T]], *args: Any, timeout: float | None = None, **kwargs: Any
+        self,
+        function: Callable[..., Awaitable[T]],
+        *args: Any,
+        timeout: float | None = None,
+        fence: Fence = "",
+        **kwargs: Any,
     ) -> T:
         """Calls `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns its result. If the
         transaction loses a conflict or its node, the function runs again in a new one of the same age, until the
         timeout. So it should have no other side effects."""
-        return await retried(self._asker, self._seconds(timeout), lambda txn: function(txn, *args, **kwargs))
+        return await retried(self._asker, self._seconds(timeout), lambda txn: function(txn, *args, **kwargs), fence)
 
     async def fate(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> Fate:
         """Returns the fate of a transaction, by id or key. Raises NotFound for an id that is not from this cluster, or

@@ -14,6 +14,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from nodes.client.arguments import Past
 from nodes.client.calls import Calls
+from nodes.client.locks.blocking import Lock
+from nodes.client.locks.renewed import Renewed
+from nodes.client.locks.table import Claim, Fence
 from nodes.client.session import Interactive
 from nodes.client.statements import Params
 from nodes.client.surroundings import Surroundings
@@ -33,6 +36,14 @@ def _blocking(call: Callable[Concatenate[Calls, P], Coroutine[Any, Any, T]]) -> 
     @wraps(call)
     def blocking(cluster: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return run(call(cluster._calls, *args, **kwargs))
+
+    return blocking
+
+
+def _blocking_lock(call: Callable[Concatenate[Calls, P], Renewed]) -> Callable[Concatenate[Cluster, P], Lock]:
+    @wraps(call)
+    def blocking(cluster: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> Lock:
+        return Lock(call(cluster._calls, *args, **kwargs))
 
     return blocking
 
@@ -80,21 +91,28 @@ class Cluster:
         """See `Calls.on_behalf_of`."""
         return Cluster(self._calls.on_behalf_of(user))
 
-    def transaction(self, timeout: float | None = None, age: str = "") -> Transaction:
+    def transaction(self, timeout: float | None = None, age: str = "", fence: Fence = "") -> Transaction:
         """See `Calls.transaction`."""
-        return Transaction(self._calls.transaction(timeout, age))
+        return Transaction(self._calls.transaction(timeout, age, fence))
 
-    def opened(self, id: str, timeout: float | None = None) -> Transaction:
+    def opened(self, id: str, timeout: float | None = None, fence: Fence = "") -> Transaction:
         """See `Calls.opened`."""
-        return Transaction(self._calls.opened(id, timeout))
+        return Transaction(self._calls.opened(id, timeout, fence))
 
-    def run(self, function: Callable[..., T], *args: Any, timeout: float | None = None, **kwargs: Any) -> T:
+    def run(
+        self,
+        function: Callable[..., T],
+        *args: Any,
+        timeout: float | None = None,
+        fence: Fence = "",
+        **kwargs: Any,
+    ) -> T:
         """See `Calls.run`."""
 
         async def work(txn: Interactive) -> T:
             return function(Transaction(txn), *args, **kwargs)
 
-        return run(self._calls.run(work, timeout=timeout))
+        return run(self._calls.run(work, timeout=timeout, fence=fence))
 
     def stream(
         self, sql: str, params: Params = (), page_rows: int = PAGE_ROWS, timeout: float | None = None, as_of: Past = ""
@@ -105,6 +123,20 @@ class Cluster:
             page = self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of)
             yield from page
 
+    def watch_leader(self, name: str, timeout: float | None = None) -> Iterator[Claim | None]:
+        """See `LockCalls.watch_leader`."""
+        known = self.leader(name, timeout)
+        while True:
+            yield known
+            known = run(self._calls.next_leader(name, known, timeout))
+
+    lock = _blocking_lock(Calls.lock)
+    campaign = _blocking_lock(Calls.campaign)
+    leader = _blocking(Calls.leader)
+    locks = _blocking(Calls.locks)
+    take_lease = _blocking(Calls.take_lease)
+    renew_lease = _blocking(Calls.renew_lease)
+    release_lease = _blocking(Calls.release_lease)
     close = _blocking(Calls.close)
     submit = _blocking(Calls.submit)
     execute = _blocking(Calls.execute)

@@ -17,11 +17,21 @@ from typing import Self, TypeVar
 
 from nodes.client.asker import Asker
 from nodes.client.conversation import Conversation
+from nodes.client.locks.table import Fence, fenced
 from nodes.client.questions import ask, committed_at
 from nodes.client.statements import Params, Rows, Steps, listed, statement
 from nodes.client.submission import may_retry, reserve_of
 from nodes.client.surroundings import Deadline, Pauses
-from nodes.errors import DID_NOT_HAPPEN, UNKNOWN, BadRequest, Conflict, StoreError, TransactionAborted, Unavailable
+from nodes.errors import (
+    DID_NOT_HAPPEN,
+    UNKNOWN,
+    BadRequest,
+    Conflict,
+    LockLost,
+    StoreError,
+    TransactionAborted,
+    Unavailable,
+)
 from nodes.requests import COMMITTED, Begun, Reply, Result, Statement
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Begin, Done, Opened, Ran
 
@@ -35,9 +45,9 @@ T = TypeVar("T")
 class Interactive:
     """Takes one call at a time. `left` returns the seconds that a call may take. `id` is "" before `begin`. `begun` has
     the time limits, or is None if another program began the transaction. `reply` is the result of `commit`.
-    A caller may set `timeout`, which then replaces `left`."""
+    A caller may set `timeout`, which then replaces `left`. It commits only while the locks of `fence` are held."""
 
-    def __init__(self, asker: Asker, left: Callable[[], float], age: str = "", id: str = "") -> None:
+    def __init__(self, asker: Asker, left: Callable[[], float], age: str = "", id: str = "", fence: Fence = "") -> None:
         self.id = id
         self.begun: Begun | None = None
         self.reply: Reply | None = None
@@ -45,6 +55,7 @@ class Interactive:
         self.timeout: float | None = None
         self._usual_left = left
         self._age = age
+        self.fence = fence
         self._conversation = Conversation(asker, id, is_numbered=False) if id else None
         self._end = ""  # says how the transaction ended, for error messages; "" while it is open
         self._loss: StoreError | None = None
@@ -105,7 +116,8 @@ class Interactive:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
         conversation, deadline = self._open(), Deadline(self._asker.surroundings, self._left())
         try:
-            done = await conversation.ask(COMMIT, Done, deadline.earlier(reserve_of(deadline.left())))
+            with fenced([], self.fence) as checks:
+                done = await conversation.ask(COMMIT, Done, deadline.earlier(reserve_of(deadline.left())), checks)
             self.reply = done.reply
         except StoreError as error:
             is_open = conversation.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
@@ -177,17 +189,17 @@ class Interactive:
 
 def is_rolled_back(error: StoreError) -> bool:
     """Returns whether the error says that the node rolled the transaction back. Only such errors carry an age."""
-    if isinstance(error, TransactionAborted):
+    if isinstance(error, TransactionAborted | LockLost):
         return error.info.sqlstate != NOT_OPEN
     return "age" in error.info.detail or (isinstance(error, Conflict) and error.info.retryable)
 
 
-async def retried(asker: Asker, seconds: float, work: Callable[[Interactive], Awaitable[T]]) -> T:
+async def retried(asker: Asker, seconds: float, work: Callable[[Interactive], Awaitable[T]], fence: Fence = "") -> T:
     """Runs `work` in a transaction, commits, and returns its result. Retries with the same age while the last attempt
     certainly did not happen and a retry can help."""
     deadline, pauses, age = Deadline(asker.surroundings, seconds), Pauses(asker.surroundings), ""
     while True:
-        txn = Interactive(asker, deadline.left, age)
+        txn = Interactive(asker, deadline.left, age, fence=fence)
         try:
             async with txn:
                 return await work(txn)

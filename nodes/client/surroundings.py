@@ -1,4 +1,4 @@
-"""Defines what the client needs from its environment: a clock, randomness, sleep, sockets and wake-up signals.
+"""Defines what the client needs from its environment: a clock, randomness, sleep, sockets, wake-ups and tasks.
 
 The client's logic is written once, as coroutines over these interfaces, whose implementations make no decisions. In
 `threads.py` they block instead of suspending, so a coroutine finishes in one step. In `aio/` they suspend.
@@ -11,7 +11,8 @@ from __future__ import annotations
 import random
 import time
 from abc import ABC, abstractmethod
-from typing import Protocol
+from collections.abc import Coroutine
+from typing import Any, Protocol
 
 Address = tuple[str, int]
 
@@ -65,6 +66,10 @@ class Surroundings(ABC):
 
     @abstractmethod
     def turn(self) -> Turn: ...
+
+    @abstractmethod
+    def spawn(self, work: Coroutine[Any, Any, None]) -> object:
+        """Runs the work in the background. The caller must keep the result for as long as it runs."""
 
     def is_elsewhere(self) -> bool:
         """Returns whether the client has moved to another loop or process and must abandon its sockets. Raises

@@ -49,7 +49,7 @@ class Gateway:
         self._numbers = 0
         self.attempts = attempts = Attempts(surroundings, catalog, self._deadlines)
         self.inquiries = Inquiries(surroundings, catalog, self._number)
-        self.statements = Statements(surroundings, catalog, self.inquiries, self._deadlines)
+        self.statements = Statements(surroundings, catalog, self.inquiries, attempts, self._deadlines)
         self.statistics = self.statements.statistics
         self.reads = Reads(surroundings, self._number, lambda: attempts.heard, attempts.hear)
         self.sequences = Sequences(surroundings, attempts, self._deadlines)

@@ -278,9 +278,10 @@ class OneShot:
         if self._on_named is not None:
             self._on_named(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
-        is_canary = self.bounds[0].kept == CANARY_TABLE or self.request.statements[0].sql == MAKE_CANARY
+        first = self.request.statements[0]
+        is_routine = self.bounds[0].kept == CANARY_TABLE or first.sql == MAKE_CANARY or first.gets_time
         self._record = self._around.trace.begin(
-            txn, number, shards, self.request.statements, self._record, is_canary=is_canary
+            txn, number, shards, self.request.statements, self._record, is_routine=is_routine
         )
         self._gateway.statistics.current[txn] = self.bounds
         return self._record

@@ -90,7 +90,7 @@ class OpenTransaction:
                 self._execution(deadline).in_steps(message.statements, self._now_us, self._on_planned), on_ran
             )
         elif message.verb == COMMIT:
-            self._check_and_commit(deadline)
+            self._check_and_commit(message.statements, deadline)
         elif message.verb == ROLLBACK:
             self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, answer=[])
         elif message.verb == SAVE:
@@ -157,14 +157,23 @@ class OpenTransaction:
 
     # -- the end
 
-    def _check_and_commit(self, deadline: int) -> None:
+    def _check_and_commit(self, conditions: list[Statement], deadline: int) -> None:
         if self._is_failed:
             words = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(words, sqlstate="25P02"), ROLLED_BACK)
-        elif self._steps.deferred:
-            self._task = Task(self._execution(deadline).check_deferred(), partial(self._on_checked, deadline))
+        elif conditions or self._steps.deferred:
+            self._task = Task(self._check(conditions, deadline), partial(self._on_checked, deadline))
         else:
             self._commit(deadline)
+
+    async def _check(self, conditions: list[Statement], deadline: int) -> None:
+        """The client has no say between these statements and the commit, so its pauses cannot part them."""
+        execution = self._execution(deadline)
+        if conditions:
+            self._sessions.gateway.admit(Request(conditions))
+            await execution.in_steps(conditions, self._now_us, _refuse_catalog_locks)
+        if self._steps.deferred:
+            await execution.check_deferred()
 
     def _on_checked(self, deadline: int, error: StoreError | None) -> None:
         if not self.is_over:

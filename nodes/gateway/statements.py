@@ -13,10 +13,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec import Raw, msgpack
+from msgspec.structs import replace
 
 from nodes.core.txn.evaluated import bytes_of
 from nodes.core.work import Work
 from nodes.errors import StoreError, fault
+from nodes.gateway.attempts import Attempts
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.inquiries import Inquiries
 from nodes.gateway.surroundings import Surroundings
@@ -57,13 +59,19 @@ class Statements:
     """Deadlines are ticks. The coroutines raise the StoreError that the client should get."""
 
     def __init__(
-        self, surroundings: Surroundings, catalog: Catalog, inquiries: Inquiries, deadlines: Deadlines
+        self,
+        surroundings: Surroundings,
+        catalog: Catalog,
+        inquiries: Inquiries,
+        attempts: Attempts,
+        deadlines: Deadlines,
     ) -> None:
         self.plans = PlanCache()
         self.statistics = Statistics(surroundings.node, surroundings.boot, catalog.table_of)
         self._surroundings = surroundings
         self._catalog = catalog
         self._inquiries = inquiries
+        self._attempts = attempts
         self._deadlines = deadlines
         self._seeds = 0
 
@@ -71,6 +79,9 @@ class Statements:
         self, statements: list[Statement], now_us: int, user: int, deadline: int, past: int = 0
     ) -> list[Bound]:
         """Returns the statements bound to their parameters. With `past`, it uses the tables of that timestamp."""
+        if any(each.gets_time for each in statements):
+            await self._attempts.draw(deadline)
+            statements = [_with_time(each, self._attempts.heard) for each in statements]
         is_current = False
         while True:
             found = None if past else self._bind_here(statements, now_us)
@@ -200,3 +211,7 @@ def parts_of(bounds: Sequence[Bound]) -> dict[str, list[Fragment]]:
         for shard, fragment in bound.fragments.items():
             parts.setdefault(f"s{shard}", []).append(fragment)
     return parts
+
+
+def _with_time(statement: Statement, ts: int) -> Statement:
+    return replace(statement, params=[*statement.params, ts]) if statement.gets_time else statement

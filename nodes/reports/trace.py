@@ -25,7 +25,7 @@ from nodes.core.txn import messages, steps
 from nodes.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, Step, Transaction
 from nodes.sql.schema import Fragment
 
-LOCKS_KEPT, CANARIES_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
+LOCKS_KEPT, ROUTINE_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
 RING_EVENTS = RING_NOTES = 10_000
 NEWEST_KEPT, ABORTED_KEPT, SLOW_KEPT = 1_000, 500, 100
 SLOW_KEPT_US = 3_600_000_000  # the slowest attempts of an hour are kept through the next hour
@@ -129,7 +129,7 @@ class Trace:
         self._notes: deque[tuple[bytes, Step]] = deque(maxlen=RING_NOTES)
         self._records: dict[bytes, Record] = {}
         self._newest: deque[Record] = deque()
-        self._canaries: deque[Record] = deque()  # they would push the users' transactions out of the newest
+        self._routine: deque[Record] = deque()  # canaries and leases would push other transactions out of the newest
         self._aborted: deque[Record] = deque(maxlen=ABORTED_KEPT)
         self._distinct: dict[tuple[str, ...], Record] = {}
         self._deciding: deque[Record] = deque(maxlen=NEWEST_KEPT)
@@ -159,11 +159,11 @@ class Trace:
         shards: list[str],
         statements: Iterable[Statement],
         before: Record | None,
-        is_canary: bool = False,
+        is_routine: bool = False,
     ) -> Record:
         """Starts the record of an attempt. `before` is the request's previous attempt."""
-        newest = self._canaries if is_canary else self._newest
-        if len(newest) >= (CANARIES_KEPT if is_canary else NEWEST_KEPT):
+        newest = self._routine if is_routine else self._newest
+        if len(newest) >= (ROUTINE_KEPT if is_routine else NEWEST_KEPT):
             self._retire(newest.popleft())
         record = self._records[txn] = Record(txn, attempt, shards, self._clock_us())
         newest.append(record)
@@ -191,7 +191,7 @@ class Trace:
         now = record.ended_us = self._clock_us()
         record.state, record.commit_ts, record.code, record.cause = state, commit_ts, code, cause
         record.steps.append((now, steps.ANSWERED, record.txn, "", state))
-        is_routine = now - record.begun_us < REMARKABLE_AFTER_US and record in self._canaries
+        is_routine = now - record.begun_us < REMARKABLE_AFTER_US and record in self._routine
         is_slow = not is_routine and self._slow.offer(now, now - record.begun_us, record)
         if state == ABORTED:
             self._aborted.append(record)

@@ -82,7 +82,7 @@ class FakeCluster:
     def transaction(self, timeout: float | None = None, age: str = "") -> FakeTransaction:
         return FakeTransaction(self, (timeout, age))
 
-    def opened(self, id: str, timeout: float | None = None) -> FakeTransaction:
+    def opened(self, id: str, timeout: float | None = None, fence: str = "") -> FakeTransaction:
         if ids.is_key(id):
             raise NotFound("no such transaction: that is a key")
         return FakeTransaction(self, (id, timeout))

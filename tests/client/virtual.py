@@ -122,6 +122,9 @@ class VirtualSurroundings(Surroundings):
         self.opened.append(VirtualSocket(self.world, plan))
         return self.opened[-1]
 
+    def spawn(self, work: object) -> object:
+        raise AssertionError("these tests start no work in the background")
+
     def turn(self) -> BlockingTurn:
         raise AssertionError("one call at a time never waits for a connection")
 

@@ -25,7 +25,7 @@ OURS = "txstore"
 # Beat has no health check. If it stops, the checks that it schedules become stale.
 SILENT = "beat"
 # A node has all credentials.
-CREDENTIALS = {"web": {FILES[CLIENT]}, "sql": {FILES[CLIENT]}, "worker": {FILES[CLIENT], FILES[OPERATOR]}}
+CREDENTIALS = {name: {FILES[CLIENT]} for name in ("web", "sql", "beat")} | {"worker": {FILES[CLIENT], FILES[OPERATOR]}}
 MONITORING = {"prometheus": "9090", "alertmanager": "9093", "grafana": "3000"}  # the profile, with its ports
 HEALTHY, COMPLETED = "service_healthy", "service_completed_successfully"
 VARIABLE = re.compile(r"\$(?:(\$)|\{(\w+):-([^}]*)\}|(.?))")

@@ -69,6 +69,7 @@ PROBLEMS = [
             WON, "accounts", [], 0, "not_available", "try again when the other transaction has ended, or without NOWAIT"
         ),
     ),
+    ErrorInfo("lock_lost", "the lease of the lock 'report' has expired or was released", sqlstate="55000"),
     ErrorInfo(
         "snapshot_too_old",
         "the snapshot at 115640483 is too old: history is kept from 115640999 on; read at a later time",
@@ -91,3 +92,8 @@ PROBLEMS = [
         transaction=LOST,
     ),
 ]
+LOCKS = {"a lock for 30 seconds": {"name": "nightly-report", "ttl_ms": 30_000, "holder": "worker 7"}}
+SERVICES = {
+    "it reports by itself": {"address": "10.0.0.7:8080", "ttl_s": 30},
+    "it is probed": {"address": "10.0.0.7:8080", "check": "http", "path": "/healthz"},
+}

@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from nodes import ids
+from nodes.client.locks.table import LEASE_PATTERN
 from nodes.json_values import time_to_json
 
 MIN_BIGINT, MAX_BIGINT = -(2**63), 2**63 - 1
@@ -43,6 +44,8 @@ TransactionId = Annotated[str, matching(ID_PATTERN), Meta(title="transaction")]
 NodeNumber = Annotated[int, Meta(ge=1, le=ids.MAX_NODE)]
 ShardName = Annotated[str, matching("s[0-9]{1,3}", "the name of a shard")]
 Age = Annotated[str, matching("[0-9a-f]{64}", "the age from an error: 64 hexadecimal digits")]
+LeaseId = Annotated[str, matching(LEASE_PATTERN, "the id of a lease"), Meta(title="lease")]
+Fence = Annotated[LeaseId, about("The transaction commits only while this lease of a lock lasts.")]
 KnownSince = Annotated[Time, about("The answer holds for requests that were first sent after this time.")]
 Value = Annotated[
     Any,

@@ -8,8 +8,8 @@ from nodes.requests import Definition
 from nodes.tokens import tokens_of
 
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
-# These tables belong to the running cluster: its health checks, and its decisions for other databases.
-_OWN = ("txstore_canary", "txstore_decisions", "txstore_selfcheck_")
+# These tables belong to the running cluster: its health checks, its locks, and its decisions for other databases.
+_OWN = ("txstore_canary", "txstore_decisions", "txstore_locks", "txstore_selfcheck_")
 MOST_STATEMENTS = 500  # in one request; a wide table may have more comments
 
 Requests = list[list[str]]

@@ -21,6 +21,13 @@ _entered: ContextVar[tuple[AbstractContextManager[Any], ...]] = ContextVar("txst
 """Holds the open blocks of this thread or task. The innermost comes last."""
 
 
+def refuse_late(function: Callable[..., Any]) -> None:
+    """Raises TypeError for a coroutine function or a generator."""
+    if any(is_late(function) for is_late in LATE):
+        words = "runs after its call has returned, so it cannot be in a transaction or hold a lock; for coroutines, use"
+        raise TypeError(f"{function.__qualname__} {words} nodes.client.aio")
+
+
 class Blocks(ABC, Generic[T]):
     """A subclass says how a decorated function is called, and what a block is."""
 
@@ -33,9 +40,7 @@ class Blocks(ABC, Generic[T]):
         """Returns a new block."""
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        if any(is_late(function) for is_late in LATE):
-            words = "runs after its call has returned, so it cannot be in a transaction; for coroutines, use"
-            raise TypeError(f"{function.__qualname__} {words} nodes.client.aio")
+        refuse_late(function)
 
         @wraps(function)
         def within(*args: P.args, **kwargs: P.kwargs) -> R:

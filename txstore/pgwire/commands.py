@@ -19,6 +19,9 @@ MOST_VALUE_CHARACTERS = 16 << 20  # of the values that one command takes from it
 SHORT_TOKENS = 100
 CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 4_000
 
+_ADVISORY = ("advisory_lock", "try_advisory_lock", "advisory_xact_lock", "try_advisory_xact_lock", "advisory_unlock")
+ADVISORY = frozenset(f"pg_{verb}{mode}" for verb in _ADVISORY for mode in ("", "_shared"))
+
 _WRITES = frozenset(("insert", "update", "delete", "merge"))
 _DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
 _OWN = frozenset((
@@ -28,7 +31,7 @@ _OWN = frozenset((
 ))  # fmt: skip
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
-    "session_user", "current_database",
+    "session_user", "current_database", *ADVISORY,
 ))  # fmt: skip
 _PARAMETER = re.compile(r"\$[0-9]{1,9}")
 _ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)

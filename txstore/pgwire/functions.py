@@ -79,6 +79,9 @@ async def _value(session: Session, function: str, arguments: list[str | None]) -
         case "txstore.fence", [str(id)]:
             session.transactions.require_writer()
             return (await session.transactions.client().fence(id)).state
+        case "pg_advisory_unlock_all", []:
+            await session.transactions.locks.release(of_transaction=False)
+            return ""
     name = session.user.account.name
-    facts = {"current_user": name, "session_user": name, "current_database": DATABASE, "pg_advisory_unlock_all": ""}
+    facts = {"current_user": name, "session_user": name, "current_database": DATABASE}
     return str(session.number) if function == "pg_backend_pid" else facts.get(function)

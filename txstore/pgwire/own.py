@@ -165,6 +165,7 @@ async def _discard(session: Session, words: Words, _: Portal) -> Rows:
         session.settings.restore(({}, {}))
         session.statements.clear()
         session.portals.clear()
+        await session.transactions.locks.release(of_transaction=False)
     return Rows(f"DISCARD {what.upper()}")
 
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from nodes.client.aio import Cluster
 from nodes.errors import NotSupported, TooManyRequests
-from nodes.requests import Column
-from txstore.pgwire import commands, functions, messages, types
+from nodes.requests import Column, Result
+from txstore.pgwire import advisory, commands, functions, messages, types
 from txstore.pgwire import settings as names
 from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import DDL, Command
@@ -15,7 +15,7 @@ from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
-from txstore.pgwire.transactions import Transactions
+from txstore.pgwire.transactions import Params, Transactions
 from txstore.pgwire.users import Kept, User
 
 MOST_BYTES = 16 << 20  # of a message
@@ -30,7 +30,10 @@ class Session:
     def __init__(self, user: User, number: int, channel: Channel, client: Callable[[], Cluster]) -> None:
         self.user, self.number, self.channel = user, number, channel
         self.settings = Settings(user.account.name)
-        self.transactions = Transactions(user, self.settings, client, lambda *it: channel.send(messages.notice(*it)))
+        locks = advisory.Locks(user, client, self._on_lock_lost)
+        self.transactions = Transactions(
+            user, self.settings, client, locks, lambda *it: channel.send(messages.notice(*it))
+        )
         self.statements, self.portals = Kept[Prepared](user), Kept[Portal](user)
         self._message_bytes = 0
 
@@ -39,6 +42,14 @@ class Session:
         self.statements.clear()
         self.portals.clear()
         await self.transactions.roll_back()
+        for of_transaction in (True, False):
+            await self.transactions.locks.release(of_transaction)
+
+    def _on_lock_lost(self) -> None:
+        """In PostgreSQL, a session loses its advisory locks only together with its connection."""
+        words = "an advisory lock is lost, because its lease could not be renewed; the connection ends"
+        self.channel.send(messages.error(Fatal(words, "57P01").fields))
+        self.channel.close()
 
     async def message(self) -> tuple[bytes, bytes]:
         """Returns the client's next message. A long one counts against the user's memory until the next call."""
@@ -61,11 +72,20 @@ class Session:
         params = portal.params[: command.count]  # a client may declare more parameters than the text has
         if calls := functions.calls_in(command, params):
             rows = await functions.answer(self, calls)
+        elif (call := advisory.call_in(command)) is not None:
+            rows = await self._advisory(call, params)
         else:
             rows = await self.transactions.run(command, params, portal.is_alone)
         if statement.is_described and _oids(rows.columns) != _oids(statement.columns):
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
         return rows
+
+    async def _advisory(self, call: advisory.Call, params: Params) -> Rows:
+        transactions, seconds = self.transactions, self.settings.timeout_ms / 1000
+        transactions.require_writer()
+        key = await transactions.evaluate(call.key, params)
+        value = await transactions.interrupts.interruptible(lambda: transactions.locks.run(call, key, seconds))
+        return Rows("SELECT", Result([call.column], [[value]]), is_counted=True)
 
     async def describe(self, statement: Prepared) -> None:
         """Finds the columns of a statement, and the types of its parameters."""
@@ -74,6 +94,9 @@ class Session:
             statement.columns = None
         elif calls := functions.calls_in(command, [""] * command.count):
             statement.columns = [each.column for each in calls]
+        elif (call := advisory.call_in(command)) is not None:
+            statement.columns = [call.column]
+            inferred = (await self.transactions.describe(call.key)).description.parameters
         else:
             result = await self.transactions.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
@@ -98,6 +121,7 @@ class Session:
                 if not portal.is_held or (portal.is_new and not is_committed):
                     self.portals.drop(name)
                 portal.is_new = False
+            await self.transactions.locks.release(of_transaction=True)
         return is_committed
 
     async def roll_back_to(self, name: str) -> None:

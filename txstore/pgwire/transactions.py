@@ -25,6 +25,7 @@ from nodes.client.aio import Cluster, Transaction
 from nodes.errors import BadRequest, Forbidden, ResultsLost, StoreError, TooLarge
 from nodes.requests import PAGE_ROWS, Page, Reply, Request, Result, Statement
 from txstore.pgwire import settings as names
+from txstore.pgwire.advisory import Locks
 from txstore.pgwire.commands import DDL, READ, WRITE, Command
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.interrupts import Interrupts
@@ -36,6 +37,7 @@ MOST_SAVEPOINTS = 1_000
 ROLLBACK_S = 2.0  # after that, the node's idle timeout ends the transaction
 
 Params = Sequence[str | None]
+Warn = Callable[[str, str, str], None]
 
 
 @dataclass
@@ -70,12 +72,10 @@ class Block:
 class Transactions:
     """`warn` sends a notice with a severity, a sqlstate and a message. The coroutines raise StoreError."""
 
-    def __init__(
-        self, user: User, settings: Settings, client: Callable[[], Cluster], warn: Callable[[str, str, str], None]
-    ) -> None:
+    def __init__(self, user: User, settings: Settings, client: Callable[[], Cluster], locks: Locks, warn: Warn) -> None:
         self.block: Block | None = None
         self.is_partly_committed = False  # DDL has done that to the current block, or to the one that has just ended
-        self.client, self.warn = client, warn
+        self.client, self.locks, self.warn = client, locks, warn
         self.interrupts = Interrupts(client)
         self._user, self._settings = user, settings
         self._age = ""  # a transaction that has lost a conflict passes its priority on to the next
@@ -86,6 +86,12 @@ class Transactions:
         """Returns the result's columns and the `description`, without running the statement."""
         request = Request([Statement(command.sql, is_described=True)], self._settings.timeout_ms, read_only=True)
         return (await self._one_shot(request, [command])).results[0]
+
+    async def evaluate(self, command: Command, params: Params) -> str | None:
+        """Returns the only value of a SELECT, which it runs outside the block."""
+        request = Request([Statement(command.sql, list(params), as_text=True)], self._settings.timeout_ms, True)
+        value: str | None = (await self._one_shot(request, [command])).results[0].rows[0][0]
+        return value
 
     async def run(self, command: Command, params: Params, is_alone: bool) -> Rows:
         """`is_alone` is as in `Portal`."""
@@ -150,7 +156,8 @@ class Transactions:
 
     async def _one_shot(self, request: Request, commands: Sequence[Command], in_order: bool = False) -> Reply:
         writes = not request.read_only and any(each.kind != READ for each in commands)
-        submit, turns = partial(self.client().submit, request, in_order), self._user.requests
+        fence = self.locks.fence if writes and commands[0].kind != DDL else ()
+        submit, turns = partial(self.client().submit, request, in_order, fence), self._user.requests
         takes_turn = self.block is None or self.block.open is None  # the others may be waiting for this block's locks
         if takes_turn:
             await (self.interrupts.interruptible(turns.acquire) if turns.locked() else turns.acquire())
@@ -279,6 +286,7 @@ class Transactions:
             return
         try:
             self.require_writer()
+            block.open.fence = self.locks.fence
             self._settings.facts[names.LAST_TRANSACTION] = (await block.open.commit()).id
         except StoreError as error:
             self._age = str(error.info.detail.get("age", ""))

@@ -67,7 +67,7 @@ class User:
 
     def __init__(self, account: Account) -> None:
         self.account = account
-        self.connections = self.kept_bytes = 0
+        self.connections = self.kept_bytes = self.advisory_locks = 0
         self.requests = asyncio.Semaphore(MOST_REQUESTS)
         self._checked_at = time.monotonic()
         self._checking, self._parsing = asyncio.Lock(), asyncio.Lock()

@@ -13,9 +13,12 @@ from typing import Any
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 
 from monitoring.checks import signs
+from txstore import store
 from txstore.machine.database import wait_until_migrated
+from txstore.worker.election import Election
 
 SET_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
+STANDBY_S = 0.1
 
 logger = logging.getLogger(__name__)
 
@@ -54,3 +57,21 @@ class Scheduler(DatabaseScheduler):
         """Beat's loop calls this at least every two seconds."""
         signs.give("beat")
         return super().tick(*args, **kwargs)
+
+
+class ElectedScheduler(Scheduler):
+    """Schedules only while it is its turn, so several beats may run."""
+
+    _election: Election | None = None  # Celery also creates an instance that never ticks
+
+    def tick(self, *args: Any, **kwargs: Any) -> Any:
+        self._election = self._election or Election(store.cluster)
+        if self._election.is_my_turn:
+            return super().tick(*args, **kwargs)
+        self._initial_read = True  # when it takes over, it reads when the others last ran each task
+        return STANDBY_S
+
+    def close(self) -> None:
+        super().close()
+        if self._election is not None:
+            self._election.resign()

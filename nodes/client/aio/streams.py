@@ -11,8 +11,9 @@ import os
 import select
 import socket
 from collections import deque
-from collections.abc import Callable
-from typing import cast
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from typing import Any, cast
 
 from nodes.client.surroundings import Address, Surroundings
 
@@ -36,6 +37,9 @@ class Loop(Surroundings):
 
     def turn(self) -> AwaitedTurn:
         return AwaitedTurn()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        return asyncio.create_task(work, context=Context())
 
     def is_elsewhere(self) -> bool:
         loop, process = asyncio.get_running_loop(), os.getpid()

@@ -48,6 +48,8 @@ OF_NODES = ("for 3 replicas", "there is a node")
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def map_body(context: Any, body: Any) -> Any:
     """Replaces the statements of a valid body. Invalid bodies are intentional and stay unchanged."""
+    if context.operation.label == "POST /api/v1/locks" and _validator(context.operation, "LockRequest").is_valid(body):
+        return {**body, "wait_ms": min(body.get("wait_ms", 0), 10)}  # the fuzzer holds the lock itself
     shape = WITH_STATEMENTS.get(context.operation.label)
     if shape is None or not _validator(context.operation, shape).is_valid(body) or "statements" not in body:
         return body

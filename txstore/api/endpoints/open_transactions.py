@@ -31,6 +31,10 @@ class Savepoint(Input):
     name: SavepointName
 
 
+class Commit(fields.Timeout):
+    fence: fields.Fence = ""
+
+
 class Open(Struct):
     links = dict.fromkeys(("run_statements", "commit", "rollback"), "/id")
 
@@ -61,8 +65,8 @@ class StatementsView(StoreView):
 
 class CommitView(StoreView):
     @endpoint("commit", "Commit an open transaction", errors=(409, 504))
-    def post(self, request: Request, id: TransactionId, body: fields.Timeout) -> Reply:
-        return Reply.of(store.on_behalf_of(request.user).opened(id, body.timeout_ms / 1000).commit())
+    def post(self, request: Request, id: TransactionId, body: Commit) -> Reply:
+        return Reply.of(store.on_behalf_of(request.user).opened(id, body.timeout_ms / 1000, body.fence).commit())
 
 
 class RollbackView(StoreView):

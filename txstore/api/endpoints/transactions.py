@@ -15,6 +15,7 @@ from rest_framework.request import Request
 
 from nodes import requests
 from nodes.client import Cluster
+from nodes.client.locks.table import fenced
 from nodes.errors import BadRequest, Forbidden
 from nodes.json_values import result_to_json, time_to_json
 from nodes.requests import ACTIVE, COMMITTED
@@ -98,6 +99,7 @@ class OneShot(Statements):
     as_of: AsOf = ""
     max_staleness_ms: Annotated[int, Meta(ge=1, le=requests.MOST_STALENESS_MS)] = 0
     session_token: Annotated[Timestamp, about("The request sees all that the reply with this token saw and did.")] = ""
+    fence: fields.Fence = ""
 
     def request(self, key: str) -> requests.Request:
         """Returns the request for the store, or raises BadRequest."""
@@ -206,16 +208,23 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
     if not may_write:
         wanted.read_only = True
     try:
-        if any(databases):
-            with in_callers_trace(request.META):
-                done = transact(request.user, wanted, databases)
-            return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
-        cluster = store.on_behalf_of(request.user)
-        return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
+        with fenced(wanted.statements, body.fence) as wanted.statements:
+            reply = _submit(request, wanted, databases + [""] * bool(body.fence), may_write)
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":
             raise
         raise Forbidden(refusal(request, WRITE)) from error
+    del reply.results[len(databases) :]
+    return reply
+
+
+def _submit(request: Request, wanted: requests.Request, databases: list[str], may_write: bool) -> Reply:
+    if any(databases):
+        with in_callers_trace(request.META):
+            done = transact(request.user, wanted, databases)
+        return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
+    cluster = store.on_behalf_of(request.user)
+    return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
 
 
 def _read(cluster: Cluster, wanted: requests.Request) -> requests.Reply:

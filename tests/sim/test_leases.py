@@ -1,0 +1,127 @@
+"""Contenders take a named lock, sleep for too long, and write with a fence, while nodes and clocks fail.
+
+*Invariant*: no write commits after a later grant that conflicts with its lease.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Generator
+from typing import Any
+
+import pytest
+
+from nodes.client.locks import table
+from nodes.requests import Reply, Request, Statement
+from tests.sim.faults import FAULTS_FOR, Faults
+from tests.sim.simulation import Simulation
+from tests.sim.timeline import MS, SECOND
+
+CONTENDERS, TTL_S, TIMEOUT_MS = 3, 0.4, 1_500
+WRITES = "CREATE TABLE writes (id BIGINT PRIMARY KEY)"
+
+Life = Generator[list[Statement] | int, Any, None]
+"""Yields a transaction and gets its answer, or yields a time to sleep."""
+
+
+class Contest:
+    """`grants` maps each token to whether its lease is shared. `writes` has each commit's timestamp and token."""
+
+    def __init__(self, seed: int, profile: str) -> None:
+        self.simulation, self.rng = Simulation(seed, profile), random.Random(seed)
+        self.grants: dict[int, bool] = {}
+        self.writes: list[tuple[int, int]] = []
+        self.refused = 0
+
+    def run(self) -> None:
+        simulation, cluster = self.simulation, self.simulation.cluster
+        try:
+            for sql in (table.CREATE, WRITES):
+                simulation._until_committed([("schema", [sql])])
+            faults = Faults(cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
+            for _ in range(CONTENDERS):
+                self._step(self._contend(), None)
+            cluster.run(FAULTS_FOR)
+            faults.stop()
+            cluster.run(5 * SECOND)
+        finally:
+            cluster.close()
+
+    def stale_writes(self) -> list[tuple[int, int]]:
+        return [
+            (ts, token)
+            for ts, token in self.writes
+            if any(token < later < ts and not (shared and self.grants[token]) for later, shared in self.grants.items())
+        ]
+
+    def _contend(self) -> Life:
+        rng = self.rng
+        while True:
+            yield rng.randint(0, 300 * MS)
+            wish, nonce = table.Wish("lock", rng.randbytes(8).hex(), rng.random() < 0.3, "", 0), rng.randbytes(8).hex()
+            if isinstance(granted := (yield table.grant(wish, table.LAST, nonce, TTL_S)), Reply):
+                self.grants[granted.commit_ts] = wish.is_shared
+                yield from self._hold(table.lease_id(wish, nonce), granted.commit_ts)
+
+    def _hold(self, lease: str, token: int) -> Life:
+        rng = self.rng
+        for _ in range(rng.randint(1, 3)):
+            yield int(rng.choice((0.1, 0.1, 0.9, 1.0, 2.5)) * TTL_S * SECOND)
+            with table.fenced([Statement("INSERT INTO writes VALUES ($1)", [rng.getrandbits(60)])], lease) as write:
+                answer = yield write
+            if isinstance(answer, Reply):
+                self.writes.append((answer.commit_ts, token))
+            self.refused += isinstance(answer, table.ExpectationFailed)
+            if rng.random() < 0.5:
+                yield table.renew(lease, 0, TTL_S)
+        if rng.random() < 0.7:
+            yield table.release(lease, 0)
+
+    def _step(self, life: Life, answer: Any) -> None:
+        """Continues a life. It gets None if its node is silent."""
+        cluster, wanted, pending = self.simulation.cluster, life.send(answer), [life]
+
+        def go_on(answer: Any = None) -> None:
+            if pending:
+                self._step(pending.pop(), answer)
+
+        cluster.timeline.at(wanted if isinstance(wanted, int) else 2 * TIMEOUT_MS * MS, go_on)
+        node = cluster.nodes[self.rng.choice(cluster.here())].life
+        if isinstance(wanted, list) and node is not None:
+
+            def submit() -> None:
+                node.driver.gateway.submit(Request(wanted, TIMEOUT_MS), 0, False, b"", lambda name: None, go_on)
+                node.driver.wake()
+
+            node.do(submit)
+
+
+def contest(profile: str) -> Contest:
+    print("seed", seed := random.getrandbits(31))
+    found = Contest(seed, profile)
+    found.run()
+    return found
+
+
+@pytest.mark.parametrize("profile", ["calm", "pause", "clocks", "crash", "partition"])
+def test_a_former_holder_never_commits(profile: str) -> None:
+    grants = writes = refused = 0
+    for _ in range(20):
+        found = contest(profile)
+        assert found.stale_writes() == []
+        grants, writes, refused = grants + len(found.grants), writes + len(found.writes), refused + found.refused
+        if min(grants, writes, refused) >= 10:
+            return
+    pytest.fail(f"it has seen only {grants} grants, {writes} writes and {refused} refusals")
+
+
+PLANTED = {
+    "the fence is left out": ("_FENCE", "SELECT $1::text, $2::text, $3::text, $4::bigint"),
+    "a grant ignores others": ("_AHEAD", table._AHEAD.replace("LIMIT 50", "LIMIT 0")),
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, *PLANTED[bug])
+    assert any(contest("calm").stale_writes() for _ in range(10))

@@ -1,0 +1,71 @@
+"""Runs a view or a Celery task under a named lock (docs/locks.md).
+
+    @locked("order-{order_id}", timeout=5)      # the name may use the function's arguments
+    @transactional
+    def ship(request, order_id):
+        …
+
+*Invariant*: a transaction of `transactional` that begins within commits only while the lock is held.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar, cast
+
+from django.http import HttpRequest, JsonResponse
+
+from nodes.client import Lock
+from nodes.errors import LockNotAvailable
+from txstore import transactional
+from txstore.client import cluster
+from txstore.client.blocks import refuse_late
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Returns a decorator, and takes the arguments of `Cluster.lock`. If the lock is not free in time, a view answers
+    409, and any other function raises LockNotAvailable. A call within a transaction raises RuntimeError, because that
+    would commit after the release."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        refuse_late(function)
+        signature = inspect.signature(function)
+
+        @wraps(function)
+        def within(*args: P.args, **kwargs: P.kwargs) -> T:
+            if transactional.is_within():
+                raise RuntimeError("take the lock before the transaction begins: put @locked above @transactional")
+            given, held = signature.bind(*args, **kwargs), None
+            given.apply_defaults()
+            try:
+                lock = cluster().lock(name.format_map({**kwargs, **given.arguments}), ttl, **options)
+                with lock as held, _fencing(held):
+                    return function(*args, **kwargs)
+            except LockNotAvailable as error:
+                if held is not None or not any(map(_is_request, args[:2])):
+                    raise
+                return cast(T, JsonResponse({"code": error.code, "detail": str(error)}, status=error.status))
+
+        return within
+
+    return decorate
+
+
+@contextmanager
+def _fencing(lock: Lock) -> Iterator[None]:
+    token = transactional.fences.set((*transactional.fences.get(), lock))
+    try:
+        yield
+    finally:
+        transactional.fences.reset(token)
+
+
+def _is_request(argument: object) -> bool:
+    """DRF wraps Django's request."""
+    return isinstance(argument, HttpRequest) or isinstance(getattr(argument, "_request", None), HttpRequest)
