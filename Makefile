@@ -25,7 +25,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 	gcc python3-dev prometheus prometheus-alertmanager
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
-	django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
+	leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
 
 help:
 	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
@@ -41,6 +41,7 @@ help:
 	@echo "make decay         move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
 	@echo "make histories     run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
 	@echo "make harm          run 32 attackers for a minute, and measure what others notice (ONLY=log_ins,wounds EACH=1)"
+	@echo "make leases        pause holders of a lock, and kill the beat that leads (ARGS=\"--pauses 200 --kills 50\")"
 	@echo "make failover      measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
 	@echo "make drill         cause six faults under load, and show what reports each first (ARGS=\"--steady 60\"); needs root"
 	@echo "make soak          check that memory and disk use stay flat under full load (MINUTES=30)"
@@ -104,6 +105,9 @@ django-suite: compiled
 decay: MINUTES = 10
 decay: packages venv
 	$(PYTHON) -m tests.e2e.decay --minutes $(MINUTES)
+
+leases: venv
+	$(PYTHON) -m tests.e2e.leases $(ARGS)
 
 histories: ROUNDS = 10
 histories: venv

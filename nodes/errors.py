@@ -153,7 +153,8 @@ class LockNotAvailable(StoreError):
 
 
 class LockLost(StoreError):
-    """The lease of a named lock has expired or was released, so another may hold the lock. Nothing happened."""
+    """The lease of a named lock has expired or was released, so another may hold the lock. A fenced transaction did
+    not happen. The release of such a lock raises this with the outcome HAPPENED, because its block has run."""
 
     status, code, sqlstate = 409, "lock_lost", "55000"
 

@@ -22,6 +22,7 @@ VALUES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
 
 MOST_DEPTH = 100  # of lists and dicts in a value
 IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
+CONDITION = "condition"
 MOST_STALENESS_MS = 3_600_000
 PAGE_ROWS, MOST_PAGE_ROWS = 5_000, 50_000
 
@@ -78,7 +79,8 @@ class Statement(msgspec.Struct, array_like=True):
 
 
 class Request(msgspec.Struct, array_like=True):
-    """Describes a one-shot transaction."""
+    """Describes a one-shot transaction. Its `conditions` run last, under locks, and have no results. The error of one
+    has its index as the detail CONDITION."""
 
     statements: list[Statement]
     timeout_ms: int = 10_000
@@ -87,6 +89,7 @@ class Request(msgspec.Struct, array_like=True):
     as_of: str = ""  # reads the past at a timestamp, "-5s", or an ISO 8601 time (nodes/gateway/as_of.py)
     max_staleness_ms: int = 0  # lets a request of SELECTs see data this old, so that nearby replicas can answer
     session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
+    conditions: list[Statement] = []
 
 
 class Begun(msgspec.Struct, array_like=True, frozen=True):

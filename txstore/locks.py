@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
@@ -19,13 +20,15 @@ from typing import Any, ParamSpec, TypeVar, cast
 from django.http import HttpRequest, JsonResponse
 
 from nodes.client import Lock
-from nodes.errors import LockNotAvailable
+from nodes.errors import LockLost, LockNotAvailable
 from txstore import transactional
 from txstore.client import cluster
 from txstore.client.blocks import refuse_late
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
 
 
 def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -41,16 +44,16 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
         def within(*args: P.args, **kwargs: P.kwargs) -> T:
             if transactional.is_within():
                 raise RuntimeError("take the lock before the transaction begins: put @locked above @transactional")
-            given, held = signature.bind(*args, **kwargs), None
+            given = signature.bind(*args, **kwargs)
             given.apply_defaults()
-            try:
-                lock = cluster().lock(name.format_map({**kwargs, **given.arguments}), ttl, **options)
-                with lock as held, _fencing(held):
+            lock = cluster().lock(full_name := name.format_map({**kwargs, **given.arguments}), ttl, **options)
+            if lock.acquire():
+                with _held(lock):
                     return function(*args, **kwargs)
-            except LockNotAvailable as error:
-                if held is not None or not any(map(_is_request, args[:2])):
-                    raise
-                return cast(T, JsonResponse({"code": error.code, "detail": str(error)}, status=error.status))
+            error = LockNotAvailable(f"another holds the lock {full_name!r}, or waits for it")
+            if not any(map(_is_request, args[:2])):
+                raise error
+            return cast(T, JsonResponse({"code": error.code, "detail": str(error)}, status=error.status))
 
         return within
 
@@ -58,12 +61,17 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
 
 
 @contextmanager
-def _fencing(lock: Lock) -> Iterator[None]:
+def _held(lock: Lock) -> Iterator[None]:
+    """A loss must not turn a function whose transaction has committed into a failure."""
     token = transactional.fences.set((*transactional.fences.get(), lock))
     try:
         yield
     finally:
         transactional.fences.reset(token)
+        try:
+            lock.release()
+        except LockLost as error:
+            logger.warning("%s", error)
 
 
 def _is_request(argument: object) -> bool:

@@ -114,10 +114,8 @@ class Calls(BulkCalls, LockCalls):
         lock or the id of its lease, it raises LockLost unless that lock is held."""
         if fence in ("", ()):
             return await Submission(self._asker, request, in_order).run()
-        with fenced(request.statements, fence) as statements:
-            reply = await self.submit(msgspec.structs.replace(request, statements=statements), in_order)
-        del reply.results[len(request.statements) :]
-        return reply
+        with fenced(fence) as conditions:
+            return await self.submit(msgspec.structs.replace(request, conditions=conditions), in_order)
 
     async def execute(
         self,

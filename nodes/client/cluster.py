@@ -128,7 +128,7 @@ class Cluster:
         known = self.leader(name, timeout)
         while True:
             yield known
-            known = run(self._calls.next_leader(name, known, timeout))
+            known = run(self._calls._next_leader(name, known, timeout))
 
     lock = _blocking_lock(Calls.lock)
     campaign = _blocking_lock(Calls.campaign)

@@ -116,7 +116,7 @@ class Interactive:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
         conversation, deadline = self._open(), Deadline(self._asker.surroundings, self._left())
         try:
-            with fenced([], self.fence) as checks:
+            with fenced(self.fence) as checks:
                 done = await conversation.ask(COMMIT, Done, deadline.earlier(reserve_of(deadline.left())), checks)
             self.reply = done.reply
         except StoreError as error:

@@ -181,7 +181,11 @@ def reserve_of(seconds: float) -> float:
 def _is_read_only(request: Request) -> bool | None:
     """Infers `read_only` for a request of plain SELECTs, so that it can be resent after a lost answer. The gateway
     enforces the flag, so it stays unset for a SELECT that may lock rows."""
-    if request.read_only is None and all(_only_reads(each.sql) for each in request.statements):
+    if (
+        request.read_only is None
+        and not request.conditions
+        and all(_only_reads(each.sql) for each in request.statements)
+    ):
         return True
     return request.read_only
 

@@ -68,8 +68,8 @@ class Surroundings(ABC):
     def turn(self) -> Turn: ...
 
     @abstractmethod
-    def spawn(self, work: Coroutine[Any, Any, None]) -> object:
-        """Runs the work in the background. The caller must keep the result for as long as it runs."""
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs the work in the background, where cancelling the caller does not reach it."""
 
     def is_elsewhere(self) -> bool:
         """Returns whether the client has moved to another loop or process and must abandon its sockets. Raises

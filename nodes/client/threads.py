@@ -55,10 +55,8 @@ class Threads(Surroundings):
     def turn(self) -> BlockingTurn:
         return BlockingTurn()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> threading.Thread:
-        thread = threading.Thread(target=run, args=(work,), name="txstore client", daemon=True)
-        thread.start()
-        return thread
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        threading.Thread(target=run, args=(work,), name="txstore client", daemon=True).start()
 
     def _dial(self, address: Address, seconds: float) -> BlockingSocket:
         refuse_gevent()

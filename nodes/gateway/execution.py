@@ -19,7 +19,7 @@ from nodes.gateway.refusals import table_changed
 from nodes.gateway.services import Services
 from nodes.gateway.shard_reads import IndexUseless, ShardReads
 from nodes.gateway.statements import StalePlan, parts_of
-from nodes.requests import Result, Results, Statement
+from nodes.requests import CONDITION, Result, Results, Statement
 from nodes.sql.bound import Bound
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -105,8 +105,8 @@ class Execution:
                 await planner.catch_up(version, self._deadline)
             bounds = None
 
-    async def check_deferred(self) -> None:
-        """Raises ConstraintViolation unless the transaction may commit."""
+    async def check(self, conditions: list[Statement], now_us: int) -> None:
+        """Checks the deferred constraints and then the conditions. Raises a StoreError unless it may commit."""
         steps = self._access
         assert isinstance(steps, Steps), "only writes are checked"
         reads = ShardReads(self._gateway.statements, steps, self._user, self._deadline)
@@ -114,6 +114,12 @@ class Execution:
             await steps.confirming_errors(reads.check(steps.deferred), self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing
             raise table_changed() from None
+        try:
+            if conditions:
+                await self.in_steps(conditions, now_us, lambda bounds: None)
+        except StoreError as error:
+            error.info.statement, error.info.detail = -1, {**error.info.detail, CONDITION: error.info.statement}
+            raise
 
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[Bound]) -> bool:

@@ -24,7 +24,16 @@ from nodes import ids
 from nodes.core.txn import ages
 from nodes.core.txn.attempt import Aborted, Attempt, Committed, Taken, Unknown, Unsent
 from nodes.core.txn.messages import ENDED, FAILED, STALE, TOO_LATE, WOUNDED, KeyBinding, KeyKnown, KeyRecord, Refused
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, SnapshotTooOld, StoreError, TooLarge, Unavailable
+from nodes.errors import (
+    DID_NOT_HAPPEN,
+    BadRequest,
+    NotSupported,
+    OutcomeUnknown,
+    SnapshotTooOld,
+    StoreError,
+    TooLarge,
+    Unavailable,
+)
 from nodes.gateway.access import Snapshot, Steps
 from nodes.gateway.as_of import AsOf, parse
 from nodes.gateway.attempts import HOME
@@ -42,6 +51,7 @@ from nodes.reports.trace import Record
 from nodes.requests import ABORTED, COMMITTED, IN_PAGES, UNDECIDED, Reply, Request, Result, Results
 from nodes.runtime.messages import CHANGED_NOTHING
 from nodes.sql.bound import Bound
+from nodes.sql.prepare import refuse_locks_on_leases
 from nodes.sql.schema import Fragment
 from nodes.sql.text import DDL
 from nodes.workload import CANARY_TABLE, MAKE_CANARY
@@ -131,7 +141,9 @@ class OneShot:
     def _needs_locks(self) -> bool:
         """Raises BadRequest if the options of the request contradict its statements."""
         request, heard = self.request, self._gateway.attempts.heard
-        reads_only = all(bound.reads_only for bound in self.bounds)
+        reads_only = not request.conditions and all(bound.reads_only for bound in self.bounds)
+        if request.conditions and self.bounds[0].kind == DDL:
+            raise NotSupported("a schema change with a fence")
         if request.session_token > heard:
             words = f"the session token is {request.session_token}, and the newest timestamp is {heard}"
             raise BadRequest(f"{words}: it is not a token of this cluster", sqlstate="22023")
@@ -142,6 +154,8 @@ class OneShot:
             which = "as_of" if self._as_of is not None else "max_staleness_ms"
             words = "reads the past: every statement must be a SELECT, without read_only false and without a key"
             raise BadRequest(f"{which} {words}", sqlstate="25006")
+        if needs_locks:
+            refuse_locks_on_leases(self.bounds, self.user)
         return needs_locks
 
     # -- reading
@@ -211,14 +225,14 @@ class OneShot:
             await self._date(self._deadline)
 
     async def _run_statements(self, now_us: int) -> End:
-        if all(bound.is_direct for bound in self.bounds):
+        if not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
 
         async def work(steps: Steps) -> None:
             execution = Execution(self._gateway, steps, self.user, self._deadline)
             planned = partial(self._on_planned, steps.session.txn)
             results = await execution.in_steps(self.request.statements, now_us, planned, self.bounds)
-            await execution.check_deferred()
+            await execution.check(self.request.conditions, now_us)
             self._results = results
 
         return await self._attempt({}, work)

@@ -22,6 +22,7 @@ from nodes.reports import activity
 from nodes.reports.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results, Statement
 from nodes.sql.bound import Bound
+from nodes.sql.prepare import refuse_locks_on_leases
 from nodes.sql.schema import CATALOG_TABLE
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
 
@@ -122,6 +123,7 @@ class OpenTransaction:
 
     def _on_planned(self, bounds: list[Bound]) -> None:
         _refuse_catalog_locks(bounds)
+        refuse_locks_on_leases(bounds, self.user)
         self._sessions.gateway.statistics.current[self.txn] = bounds
 
     def _on_ran(self, begun_us: int, results: Results | StoreError) -> None:
@@ -162,18 +164,10 @@ class OpenTransaction:
             words = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(words, sqlstate="25P02"), ROLLED_BACK)
         elif conditions or self._steps.deferred:
-            self._task = Task(self._check(conditions, deadline), partial(self._on_checked, deadline))
+            checking = self._execution(deadline).check(conditions, self._now_us)
+            self._task = Task(checking, partial(self._on_checked, deadline))
         else:
             self._commit(deadline)
-
-    async def _check(self, conditions: list[Statement], deadline: int) -> None:
-        """The client has no say between these statements and the commit, so its pauses cannot part them."""
-        execution = self._execution(deadline)
-        if conditions:
-            self._sessions.gateway.admit(Request(conditions))
-            await execution.in_steps(conditions, self._now_us, _refuse_catalog_locks)
-        if self._steps.deferred:
-            await execution.check_deferred()
 
     def _on_checked(self, deadline: int, error: StoreError | None) -> None:
         if not self.is_over:

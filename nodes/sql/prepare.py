@@ -18,6 +18,7 @@ from nodes.sql.text import DDL, style_of
 KEPT = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
 contents. Everybody may read them."""
+LEASES = "txstore_locks"
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
@@ -119,6 +120,9 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     for name in binder.plan.changed:
         if name.startswith(KEPT) and not statement.of_program:
             bound.kept = name
+    for name, _, _ in binder.plan.entries:
+        if name == LEASES and not statement.of_program:
+            bound.reads_leases = True
     return bound
 
 
@@ -131,3 +135,11 @@ def permit(kept: str, user: int) -> None:
     """Refuses a change of a reserved table by a web server's `user`. User 0 is a program with the cluster secret."""
     if kept and user:
         raise BadRequest(f"permission denied for table {kept}", sqlstate="42501")
+
+
+def refuse_locks_on_leases(bounds: list[Bound], user: int) -> None:
+    """Serves statements that take locks. A user's lock on that table would keep all leases from being renewed."""
+    for number, bound in enumerate(bounds):
+        if user and bound.reads_leases:
+            words = f"a read of {LEASES} that takes locks, because it would end all leases"
+            raise NotSupported(f"{words}: ask in a read-only transaction", statement=number)

@@ -86,8 +86,8 @@ class Within(Asked, array_like=True, tag=11):
     """Acts in an open transaction, through any node. A call is refused while another one is running.
 
     RUN runs the `statements` atomically, SAVE creates the savepoint `name`, and BACK_TO rolls back to it. COMMIT first
-    runs its `statements`, and rolls back if one fails. The answer is Done for COMMIT, Ran for the other verbs, or
-    Failed. A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the same answer.
+    runs them as `Request.conditions`. The answer is Done for COMMIT, Ran for the other verbs, or Failed.
+    A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the same answer.
     """
 
     number: int

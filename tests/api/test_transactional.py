@@ -52,11 +52,11 @@ class Store:
         self.fails: dict[str, StoreError] = {}
         self.timeouts: list[float | None] = []
 
-    def transaction(self, timeout: float | None = None) -> Txn:
+    def transaction(self, timeout: float | None = None, fence: Any = ()) -> Txn:
         self.timeouts.append(timeout)
         return Txn(self.said, self.fails)
 
-    def run(self, function: Callable[[Any], Any], timeout: float | None = None) -> Any:
+    def run(self, function: Callable[[Any], Any], timeout: float | None = None, fence: Any = ()) -> Any:
         self.timeouts.append(timeout)
         for tries in range(3):
             try:

@@ -142,7 +142,7 @@ def test_named_attempts_are_fenced_after_a_timeout(node: MakeNode, client: MakeC
     """The key itself is not fenced, so the caller may send it again."""
     n1 = node(1, silent_after_named, fate=aborted_fate)
     with pytest.raises(Unavailable):
-        client(n1).submit(Request([Statement("INSERT")], 300, key=KEY))
+        client(n1).submit(Request([Statement("INSERT")], 2_000, key=KEY))
     assert [question.id for question in n1.questions] == [txn_id(call.number) for call in n1.calls]
 
 

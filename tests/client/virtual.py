@@ -122,7 +122,7 @@ class VirtualSurroundings(Surroundings):
         self.opened.append(VirtualSocket(self.world, plan))
         return self.opened[-1]
 
-    def spawn(self, work: object) -> object:
+    def spawn(self, work: object) -> None:
         raise AssertionError("these tests start no work in the background")
 
     def turn(self) -> BlockingTurn:

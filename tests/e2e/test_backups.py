@@ -40,6 +40,8 @@ SCHEMA = [
     "CREATE TABLE log (line text DEFAULT 'none', at timestamptz)",
     "CREATE TABLE empty (id jsonb PRIMARY KEY)",
     "CREATE VIEW bosses AS SELECT name, boss FROM people GROUP BY name",
+    "CREATE TABLE nothing ()",
+    "INSERT INTO nothing DEFAULT VALUES",
     "CREATE DOMAIN years AS int CHECK (VALUE >= 0)",
     "ALTER TABLE people DROP old, ADD age years",
     "CREATE INDEX ON people (lower(mail)) WHERE age > 0",
@@ -52,7 +54,7 @@ SCHEMA = [
     "INSERT INTO log VALUES (NULL, 'infinity'), ('twice', NULL), ('twice', NULL)",
     "SELECT nextval('falling'), nextval('falling')",
 ]
-TABLES = ("accounts", 'shop."Order\'s"', "people", "log", "empty", "bosses")
+TABLES = ("accounts", 'shop."Order\'s"', "people", "log", "empty", "nothing", "bosses")
 MOVE = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
 
 
@@ -154,7 +156,8 @@ def test_the_schedule_keeps_the_newest_backups_and_the_check_judges_their_age(
 
     def grow_older(hours: int) -> None:
         for name in archive.names_in(tmp_path):
-            (tmp_path / name).rename(tmp_path / f"{archive.time_of(name) - timedelta(hours=hours):%FT%H%M%S.%fZ}")
+            earlier = archive.time_of(name) - timedelta(hours=hours)
+            (tmp_path / name).rename(tmp_path / f"{earlier:%FT%H%M%S.%fZ}_{archive.cluster_of(name)}")
 
     monkeypatch.setattr(store, "cluster", lambda: source)
     tasks.back_up()
@@ -167,6 +170,17 @@ def test_the_schedule_keeps_the_newest_backups_and_the_check_judges_their_age(
         assert (state(), len(archive.names_in(tmp_path))) == ("ok", count)
         grow_older(hours)
     assert (tmp_path / "of someone else").exists()
+
+
+def test_backups_of_a_former_cluster_or_of_the_future_stay_and_are_not_chosen(source: Cluster, tmp_path: Path) -> None:
+    others = [tmp_path / "2020-01-01T000000.000000Z_former", tmp_path / "2999-01-01T000000.000000Z_former"]
+    for each in others:
+        each.mkdir()
+    backup, _ = back_up(source, tmp_path, Jobs(), keep=1)
+    assert all(each.exists() for each in others)
+    assert archive.located(tmp_path, must_be_clear=False) == backup
+    with pytest.raises(BackupError, match="several clusters"):
+        archive.located(tmp_path, must_be_clear=True)
 
 
 def test_the_commands_of_the_guide_run(nodes: LocalCluster) -> None:

@@ -12,15 +12,17 @@ from typing import Any
 import pytest
 
 from nodes.client.locks import table
+from nodes.errors import ExpectationFailed
 from nodes.requests import Reply, Request, Statement
 from tests.sim.faults import FAULTS_FOR, Faults
+from tests.sim.operations import Operation
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
 
 CONTENDERS, TTL_S, TIMEOUT_MS = 3, 0.4, 1_500
 WRITES = "CREATE TABLE writes (id BIGINT PRIMARY KEY)"
 
-Life = Generator[list[Statement] | int, Any, None]
+Life = Generator[Request | int, Any, None]
 """Yields a transaction and gets its answer, or yields a time to sleep."""
 
 
@@ -59,7 +61,7 @@ class Contest:
         while True:
             yield rng.randint(0, 300 * MS)
             wish, nonce = table.Wish("lock", rng.randbytes(8).hex(), rng.random() < 0.3, "", 0), rng.randbytes(8).hex()
-            if isinstance(granted := (yield table.grant(wish, table.LAST, nonce, TTL_S)), Reply):
+            if isinstance(granted := (yield Request(table.grant(wish, table.LAST, nonce, TTL_S), TIMEOUT_MS)), Reply):
                 self.grants[granted.commit_ts] = wish.is_shared
                 yield from self._hold(table.lease_id(wish, nonce), granted.commit_ts)
 
@@ -67,15 +69,16 @@ class Contest:
         rng = self.rng
         for _ in range(rng.randint(1, 3)):
             yield int(rng.choice((0.1, 0.1, 0.9, 1.0, 2.5)) * TTL_S * SECOND)
-            with table.fenced([Statement("INSERT INTO writes VALUES ($1)", [rng.getrandbits(60)])], lease) as write:
-                answer = yield write
+            write = Statement("INSERT INTO writes VALUES ($1)", [rng.getrandbits(60)])
+            with table.fenced(lease) as conditions:
+                answer = yield Request([write], TIMEOUT_MS, conditions=conditions)
             if isinstance(answer, Reply):
                 self.writes.append((answer.commit_ts, token))
-            self.refused += isinstance(answer, table.ExpectationFailed)
+            self.refused += isinstance(answer, ExpectationFailed)
             if rng.random() < 0.5:
-                yield table.renew(lease, 0, TTL_S)
+                yield Request(table.renew(lease, 0, TTL_S), TIMEOUT_MS)
         if rng.random() < 0.7:
-            yield table.release(lease, 0)
+            yield Request(table.release(lease, 0), TIMEOUT_MS)
 
     def _step(self, life: Life, answer: Any) -> None:
         """Continues a life. It gets None if its node is silent."""
@@ -87,10 +90,11 @@ class Contest:
 
         cluster.timeline.at(wanted if isinstance(wanted, int) else 2 * TIMEOUT_MS * MS, go_on)
         node = cluster.nodes[self.rng.choice(cluster.here())].life
-        if isinstance(wanted, list) and node is not None:
+        if isinstance(wanted, Request) and node is not None:
+            self.simulation.watch.of_statements[id(wanted.statements)] = Operation(0, [], 0, False, False, TIMEOUT_MS)
 
             def submit() -> None:
-                node.driver.gateway.submit(Request(wanted, TIMEOUT_MS), 0, False, b"", lambda name: None, go_on)
+                node.driver.gateway.submit(wanted, 0, False, b"", lambda name: None, go_on)
                 node.driver.wake()
 
             node.do(submit)

@@ -24,7 +24,7 @@ from nodes.requests import Definition
 
 MANIFEST, MANIFEST_SUM = "manifest.json", "manifest.sha256"
 FORMAT = 1
-_NAME, _NAME_PATTERN = "%Y-%m-%dT%H%M%S.%fZ", re.compile(r"\d{4}-\d\d-\d\dT\d{6}\.\d{6}Z")
+_TIME, _NAME = "%Y-%m-%dT%H%M%S.%fZ", re.compile(r"\d{4}-\d\d-\d\dT\d{6}\.\d{6}Z_\w+")
 _PART = "txstore-backup.part"
 
 
@@ -84,21 +84,31 @@ class Tally(io.BytesIO):
 
 
 def names_in(folder: Path) -> list[str]:
-    """Returns the names of the backups in a folder, oldest first."""
-    return sorted(filter(_NAME_PATTERN.fullmatch, os.listdir(folder))) if folder.exists() else []
+    """Returns the names of the backups in a folder, oldest first. It leaves out those that a wrong clock has dated in
+    the future. A name has the time at which the backup began, and the id of its cluster."""
+    now = datetime.now(UTC).strftime(_TIME)
+    found = filter(_NAME.fullmatch, os.listdir(folder) if folder.exists() else ())
+    return sorted(name for name in found if name.partition("_")[0] <= now)
 
 
 def time_of(name: str) -> datetime:
-    """Returns when the backup began, by the clock of the machine that made it."""
-    return datetime.strptime(name, _NAME).replace(tzinfo=UTC)
+    return datetime.strptime(name.partition("_")[0], _TIME).replace(tzinfo=UTC)
 
 
-def located(path: Path) -> Path:
-    """Returns the path if it is a backup, or else the newest backup in it. Raises BackupError."""
+def cluster_of(name: str) -> str:
+    return name.partition("_")[2]
+
+
+def located(path: Path, must_be_clear: bool) -> Path:
+    """Returns the path if it is a backup, or else the newest backup in it. Raises BackupError if there is none, or if
+    the choice `must_be_clear` and they are of several clusters: the newest may be of the one that awaits a restore."""
     if (path / MANIFEST).exists():
         return path
     if not (names := names_in(path)):
         raise BackupError(f"{path} is no backup and has none")
+    newest = {cluster_of(name): name for name in names}
+    if must_be_clear and len(newest) > 1:
+        raise BackupError(f"{path} has backups of several clusters, so name one: {', '.join(newest.values())}")
     return path / names[-1]
 
 
@@ -115,9 +125,9 @@ def locked(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def written(folder: Path) -> Iterator[tuple[Path, Path]]:
+def written(folder: Path, cluster: str) -> Iterator[tuple[Path, Path]]:
     """Yields an empty folder to fill, and the path that it gets at the end. The caller must have locked `folder`."""
-    part, final = folder / _PART, folder / datetime.now(UTC).strftime(_NAME)
+    part, final = folder / _PART, folder / f"{datetime.now(UTC):{_TIME}}_{cluster}"
     shutil.rmtree(part, ignore_errors=True)  # a process that was killed has left it
     part.mkdir(mode=0o700)
     try:

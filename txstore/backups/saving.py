@@ -19,18 +19,19 @@ from txstore.backups.jobs import TIMEOUT_S, Jobs
 
 
 def back_up(cluster: Cluster, folder: Path, jobs: Jobs, keep: int = 0) -> tuple[Path, Manifest]:
-    """Adds a backup to the folder, and then deletes all but the newest `keep`, unless that is 0.
+    """Adds a backup to the folder, and then deletes all but this cluster's newest `keep`, unless that is 0.
 
     Raises BackupError, StoreError or OSError. No backup is deleted before the new one is complete.
     """
+    id = cluster.status(wide=False, timeout=TIMEOUT_S)["cluster_id"]
     with archive.locked(folder):
-        with archive.written(folder) as (part, backup):
+        with archive.written(folder, id) as (part, backup):
             try:
                 manifest = _save(cluster, part, jobs)
             except SnapshotTooOld as error:
                 raise BackupError("it took longer than the history is kept: raise history_kept_ms") from error
             archive.write_manifest(part, manifest)
-        older = [name for name in archive.names_in(folder) if name != backup.name]
+        older = [name for name in archive.names_in(folder) if archive.cluster_of(name) == id and name != backup.name]
         for name in older[::-1][keep - 1 :] if keep else ():
             archive.delete(folder / name)
     return backup, manifest

@@ -26,12 +26,11 @@ def back_up_if_due(every_hours: float, keep: int) -> Path | None:
 
 
 def condition() -> Backups | None:
-    """Returns None unless backups are scheduled. It ignores backups from the future, which a wrong clock has made."""
+    """Returns None unless backups are scheduled."""
     if settings.BACKUPS is None:
         return None
     try:
-        ages = {name: timezone.now() - archive.time_of(name) for name in archive.names_in(settings.BACKUPS)}
+        names = archive.names_in(settings.BACKUPS)
+        return Backups(names[-1], (timezone.now() - archive.time_of(names[-1])).total_seconds()) if names else Backups()
     except (OSError, ValueError) as error:
         return Backups(why=str(error))
-    past = [Backups(name, age.total_seconds()) for name, age in ages.items() if age.total_seconds() >= 0]
-    return past[-1] if past else Backups()

@@ -1,6 +1,6 @@
 """Implements PostgreSQL's advisory locks with the store's named locks (docs/locks.md).
 
-*Invariant*: every write of a session is fenced by all its advisory locks.
+*Invariant*: a write is fenced by the advisory locks that its session held then, unless it is a schema change.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def call_in(command: Command) -> Call | None:
     """Recognizes a SELECT that has only one call of such a function."""
     if command.kind != OWN and command.tokens:
         with suppress(BadRequest):
-            words = Words(command)
+            words = Words(split(command.sql)[0])  # the casts of its parameters have moved its tokens
             words.expect("select")
             words.take("pg_catalog .")
             function = words.expect(*ADVISORY)
@@ -87,6 +87,11 @@ class Locks:
         if not await self._lock(name, use, seconds):
             raise refusal("57014", "canceling statement due to statement timeout: the advisory lock is not free")
         return ""
+
+    def keep_for_transaction(self) -> None:
+        """A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before."""
+        for held in self._held.values():
+            held.uses[Use(held.is_shared, of_transaction=True)] = 1
 
     async def release(self, of_transaction: bool) -> None:
         """Ends all uses by the transaction, or all by the session."""

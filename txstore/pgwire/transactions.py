@@ -173,6 +173,8 @@ class Transactions:
         self.require_writer()  # the user may have lost that right since BEGIN
         if block.has_lost_locks and command.kind == WRITE:
             self._refuse_unasked("a write cannot follow a schema change that has released the locks of earlier reads")
+        if command.kind == WRITE:
+            self.locks.keep_for_transaction()
         if self._settings[names.KEY] and command.kind == WRITE:
             hint = "Send its statements in one query without parameters, or one statement without RETURNING."
             raise refusal("0A000", f"{names.KEY} does not apply to an interactive transaction", hint)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from http.client import HTTPConnection, HTTPException
 
@@ -43,8 +44,18 @@ def _probe(row: ServiceInstance) -> str:
             connection.connect()
             if row.kind == ServiceInstance.TCP:
                 return ""
-            connection.request("GET", row.path)
-            status = connection.getresponse().status
+            cutter = threading.Timer(PATIENCE_S, _cut, [connection.sock])  # a slow answer never meets the timeout
+            cutter.start()
+            try:
+                connection.request("GET", row.path)
+                status = connection.getresponse().status
+            finally:
+                cutter.cancel()
     except (OSError, HTTPException, ValueError, OverflowError) as error:
         return f"it does not answer: {type(error).__name__}"
     return "" if 200 <= status < 300 else f"it answers with the status {status}"
+
+
+def _cut(connected: socket.socket) -> None:
+    with suppress(OSError):
+        connected.shutdown(socket.SHUT_RDWR)

@@ -62,13 +62,17 @@ class Scheduler(DatabaseScheduler):
 class ElectedScheduler(Scheduler):
     """Schedules only while it is its turn, so several beats may run."""
 
+    sync_every = 10  # seconds; a successor repeats the tasks whose runs were not saved
+    _heap: Any
     _election: Election | None = None  # Celery also creates an instance that never ticks
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
         self._election = self._election or Election(store.cluster)
         if self._election.is_my_turn:
             return super().tick(*args, **kwargs)
-        self._initial_read = True  # when it takes over, it reads when the others last ran each task
+        if self._heap is not None:
+            self.sync()
+        self._initial_read, self._heap = True, None  # when it takes over, it reads when the others last ran each task
         return STANDBY_S
 
     def close(self) -> None:

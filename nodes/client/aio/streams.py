@@ -23,6 +23,7 @@ _PIECE_BYTES = 32 << 10
 class Loop(Surroundings):
     def __init__(self) -> None:
         self._home: tuple[asyncio.AbstractEventLoop, int] | None = None  # the loop, and the process
+        self._tasks: set[asyncio.Task[None]] = set()  # the loop does not keep them alive
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -38,8 +39,9 @@ class Loop(Surroundings):
     def turn(self) -> AwaitedTurn:
         return AwaitedTurn()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return asyncio.create_task(work, context=Context())
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(work, context=Context()))
+        task.add_done_callback(self._tasks.discard)
 
     def is_elsewhere(self) -> bool:
         loop, process = asyncio.get_running_loop(), os.getpid()

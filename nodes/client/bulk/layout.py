@@ -16,7 +16,8 @@ DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname)
     atthasdef OR attidentity <> '' OR typdefaultbin IS NOT NULL,
     seqrelid::regclass::text, seqincrement > 0, CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END
 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
-    JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped JOIN pg_type AS t ON t.oid = atttypid
+    LEFT JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+    LEFT JOIN pg_type AS t ON t.oid = atttypid
     LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
     LEFT JOIN pg_sequence ON pg_basetype(atttypid) IN ('int2', 'int4', 'int8') AND seqrelid = to_regclass(coalesce(
         replace(substring(pg_get_expr(adbin, adrelid) FROM '^nextval\(''(.*)''::regclass\)$'), '''''', ''''),
@@ -52,7 +53,7 @@ class Layout:
         if not found:
             raise NotFound(f"there is no table {name[:80]!r}")
         self.name, self._sql = name, found[0][0]
-        self.columns = [Column(*row[1:]) for row in found]
+        self.columns = [Column(*row[1:]) for row in found if row[1] is not None]
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(found))
 
     def loaded(self, names: Collection[str]) -> list[Column]:

@@ -54,7 +54,7 @@ class LockCalls(ABC):
         found = await self.locks(name, limit=1, timeout=timeout)
         return found[0] if found and found[0].is_held and not found[0].is_shared else None
 
-    async def next_leader(self, name: str, known: Claim | None, timeout: float | None = None) -> Claim | None:
+    async def _next_leader(self, name: str, known: Claim | None, timeout: float | None = None) -> Claim | None:
         """Waits until the leader is not the known one, and returns it. `timeout` applies to each look."""
         while ((found := await self.leader(name, timeout)) and found.id) == (known and known.id):
             await self._asker.surroundings.sleep(MOST_POLL_S)
@@ -65,13 +65,11 @@ class LockCalls(ABC):
         known = await self.leader(name, timeout)
         while True:
             yield known
-            known = await self.next_leader(name, known, timeout)
+            known = await self._next_leader(name, known, timeout)
 
-    async def locks(
-        self, name: str = "", after: str = "", limit: int = 1_000, timeout: float | None = None
-    ) -> list[Claim]:
-        """Returns the claims to one lock, or to those whose names come `after`. Holders come before their queue."""
-        return await self._leases(timeout).claims(name, after, limit)
+    async def locks(self, name: str = "", limit: int = 1_000, timeout: float | None = None) -> list[Claim]:
+        """Returns the claims to one lock, or to all in the order of their names. Holders come before their queue."""
+        return await self._leases(timeout).claims(name, limit)
 
     async def take_lease(
         self, name: str, ttl: float, shared: bool = False, holder: str = "", wait: float = 0.0

@@ -54,8 +54,11 @@ class Leases:
         taking = _Taking(self, Wish(name, secrets.token_hex(8), bool(shared), holder, self._asker.user), ttl)
         try:
             return await taking.run(Deadline(self.surroundings, wait))
-        except BaseException:
+        except StoreError:
             await taking.leave()
+            raise
+        except BaseException:  # a caller that is cancelled can send nothing itself
+            self.surroundings.spawn(taking.leave())
             raise
 
     async def renew(self, lease: str, ttl: float) -> None:
@@ -75,9 +78,9 @@ class Leases:
             return False
         return is_repeat or reply.results_lost or reply.results[0].row_count > 0
 
-    async def claims(self, name: str, after: str, limit: int) -> list[Claim]:
+    async def claims(self, name: str, limit: int) -> list[Claim]:
         try:
-            reply = await self.submit(table.listing(name, after, limit))
+            reply = await self.submit(table.listing(name, limit))
         except BadRequest as error:
             if error.info.sqlstate != table.NO_TABLE:
                 raise
@@ -160,5 +163,5 @@ class _Taking:
 
 
 def _check_ttl(ttl: float) -> None:
-    if not isinstance(ttl, int | float) or not LEAST_TTL_S <= ttl <= MOST_TTL_S:
+    if not LEAST_TTL_S <= ttl <= MOST_TTL_S:
         raise BadRequest(f"ttl is from {LEAST_TTL_S} to {MOST_TTL_S:.0f} seconds, not {ttl!r}; nothing was asked")

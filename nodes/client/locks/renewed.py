@@ -16,7 +16,7 @@ from typing import Self
 
 from nodes.client.locks.leases import Lease, Leases
 from nodes.client.surroundings import Turn
-from nodes.errors import BadRequest, LockLost, LockNotAvailable, StoreError
+from nodes.errors import HAPPENED, BadRequest, LockLost, LockNotAvailable, StoreError
 
 RENEW_SHARE = 1 / 3  # of the ttl
 AGAIN_S = 0.05  # the pause after a renewal has failed
@@ -45,7 +45,6 @@ class _Tenure:
     released: Turn
     is_released: bool = False
     is_lost: bool = False
-    renewal: object = None
 
 
 class Renewed:
@@ -109,7 +108,8 @@ class Renewed:
             was_lost |= not await self._leases(None).release(tenure.lease.id)
         if was_lost:
             tenure.is_lost = True
-            raise LockLost(f"the lock {self._terms.name!r} was lost before its release; only fenced writes were safe")
+            words = f"the lock {self._terms.name!r} was lost before its release. Fenced writes were safe"
+            raise LockLost(f"{words}, but other work may have overlapped with another holder's", outcome=HAPPENED)
 
     async def _take(self, wait: float) -> None:
         terms = self._terms
@@ -119,7 +119,7 @@ class Renewed:
             await self.release()
         lease = await self._leases(None).take(terms.name, terms.ttl, terms.shared, terms.holder, wait)
         self._tenure = tenure = _Tenure(lease, lease.asked_at + terms.ttl, self._surroundings.turn())
-        tenure.renewal = self._surroundings.spawn(self._renew(tenure))
+        self._surroundings.spawn(self._renew(tenure))
 
     async def _renew(self, tenure: _Tenure) -> None:
         ttl, now = self._terms.ttl, self._surroundings.now

@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 
 from nodes import ids
 from nodes.errors import BadRequest, ExpectationFailed, LockLost, StoreError
-from nodes.requests import Statement, Value
+from nodes.requests import CONDITION, Statement, Value
 
 CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
     name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
@@ -108,8 +108,8 @@ def release(lease: str, owner: int) -> list[Statement]:
     return [Statement(_RELEASE, [*_parts(lease), owner], of_program=True)]
 
 
-def listing(name: str, after: str, limit: int) -> list[Statement]:
-    return [_timed(_LIST.format("name = $1" if name else "name > $1"), [name or after, limit])]
+def listing(name: str, limit: int) -> list[Statement]:
+    return [_timed(_LIST.format("name = $1" if name else "name > $1"), [name, limit])]
 
 
 def lease_id(wish: Wish, nonce: str) -> str:
@@ -117,15 +117,15 @@ def lease_id(wish: Wish, nonce: str) -> str:
 
 
 @contextmanager
-def fenced(statements: list[Statement], fence: Fence) -> Iterator[list[Statement]]:
-    """Yields the statements, followed by those that check the fence. Turns a failure of these into LockLost."""
+def fenced(fence: Fence) -> Iterator[list[Statement]]:
+    """Yields the conditions that check the fence, and turns their failure into LockLost."""
     given = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
     leases = [each if isinstance(each, str) else each.lease for each in given]
     try:
-        yield [*statements, *(_timed(_FENCE, _parts(lease), expect_rows=1) for lease in leases)]
+        yield [_timed(_FENCE, _parts(lease), expect_rows=1) for lease in leases]
     except StoreError as error:
-        if 0 <= (at := error.info.statement - len(statements)) < len(leases) and is_refusal(error):
-            raise lost(leases[at], error.info.transaction) from None
+        if CONDITION in error.info.detail and is_refusal(error):
+            raise lost(leases[error.info.detail[CONDITION]], error.info.transaction) from None
         raise
 
 

@@ -19,7 +19,7 @@ _before(Gathering, "_gather")(
     lambda self, scan, limit, after=None: _if(after and any(after.values()), "later page of a write")
 )
 _after(Evaluate, "run")(lambda self, result, evaluator: _if(result.concerned, "rows read that changes concern"))
-_before(Execution, "check_deferred")(lambda self: _if(self._access.deferred, "constraint checked at the commit"))
+_before(Execution, "check")(lambda self, *_: _if(self._access.deferred, "constraint checked at the commit"))
 _before(Convert, "run")(
     lambda self, _: iter(["page of a table copied" if self.over.copies else "page of an index filled"])
 )

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -9,7 +13,7 @@ from rest_framework.request import Request
 
 from nodes.client.locks.leases import LEAST_TTL_S, MOST_TTL_S
 from nodes.client.locks.table import MOST_BYTES
-from nodes.errors import NotFound
+from nodes.errors import NotFound, TooManyRequests
 from nodes.json_values import time_to_json
 from txstore import store
 from txstore.api import examples, fields
@@ -19,6 +23,9 @@ from txstore.models import WRITE
 
 LockText = Annotated[str, matching(f"[ -~]{{1,{MOST_BYTES}}}", f"1 to {MOST_BYTES} printable ASCII characters")]
 TtlMs = Annotated[int, Meta(ge=int(LEAST_TTL_S * 1000), le=int(MOST_TTL_S * 1000)), about("How long the lease lasts.")]
+MOST_WAITING = 4  # of one user, because each has one of the threads that the holder needs too
+
+_waiters, _counting = Counter[int](), threading.Lock()
 
 
 class Renewal(Input):
@@ -43,7 +50,6 @@ class Lease(fields.Created):
 
 class LockQuery(Input):
     name: Annotated[LockText, about("Shows only this lock.")] = ""
-    after: Annotated[LockText, about("Shows only the locks whose names come after this one.")] = ""
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
 
 
@@ -65,14 +71,15 @@ class Claims(Struct):
 class LocksView(StoreView):
     @endpoint("locks", "List who holds named locks, and who waits for them")
     def get(self, request: Request, query: LockQuery) -> Claims:
-        found = store.on_behalf_of(request.user).locks(query.name, query.after, query.limit + 1)
+        found = store.on_behalf_of(request.user).locks(query.name, query.limit + 1)
         shown = [fields.copied(each, Claim, expires_at=time_to_json(each.expires_at)) for each in found[: query.limit]]
         return Claims(shown, len(found) > query.limit)
 
     @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
     def post(self, request: Request, body: LockRequest) -> Lease:
         cluster, holder = store.on_behalf_of(request.user), body.holder or request.user.get_username()[:70]
-        lease = cluster.take_lease(body.name, body.ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000)
+        with _waiting(request.user.pk) if body.wait_ms else nullcontext():
+            lease = cluster.take_lease(body.name, body.ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000)
         return Lease(lease.id, str(lease.token), body.ttl_ms)
 
 
@@ -89,3 +96,16 @@ class RenewView(StoreView):
     @endpoint("renew_lease", "Make the lease of a named lock last longer", errors=(409, 504))
     def post(self, request: Request, id: LeaseId, body: Renewal) -> None:
         store.on_behalf_of(request.user).renew_lease(id, body.ttl_ms / 1000)
+
+
+@contextmanager
+def _waiting(user: int) -> Iterator[None]:
+    with _counting:
+        if _waiters[user] >= MOST_WAITING:
+            raise TooManyRequests(f"You already wait for {MOST_WAITING} locks at this server; nothing happened.")
+        _waiters[user] += 1
+    try:
+        yield
+    finally:
+        with _counting:
+            _waiters[user] -= 1

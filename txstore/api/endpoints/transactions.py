@@ -89,7 +89,7 @@ class OneShot(Statements):
 
     rules = {
         "allOf": [{"properties": {"statements": {"items": WITH_LISTED_PARAMS}}}],
-        "dependentSchemas": {"as_of": WITHOUT_DATABASE, "max_staleness_ms": WITHOUT_DATABASE},
+        "dependentSchemas": dict.fromkeys(("as_of", "max_staleness_ms", "fence"), WITHOUT_DATABASE),
     }
 
     mode: Literal[ONE_SHOT] = ONE_SHOT
@@ -108,6 +108,8 @@ class OneShot(Statements):
             raise BadRequest('"session_token" is out of range: this store did not issue it.', sqlstate="22003")
         if (self.as_of or self.max_staleness_ms) and any(self.databases()):
             raise BadRequest('"as_of" and "max_staleness_ms" are for txstore\'s own tables, not for a "database".')
+        if self.fence and any(self.databases()):
+            raise BadRequest('"fence" is for txstore\'s own tables, not for a "database".')
         past = {"as_of": self.as_of, "max_staleness_ms": self.max_staleness_ms}
         return requests.Request(self.checked(), self.timeout_ms, self.read_only, key, session_token=token, **past)
 
@@ -208,23 +210,17 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
     if not may_write:
         wanted.read_only = True
     try:
-        with fenced(wanted.statements, body.fence) as wanted.statements:
-            reply = _submit(request, wanted, databases + [""] * bool(body.fence), may_write)
+        if any(databases):
+            with in_callers_trace(request.META):
+                done = transact(request.user, wanted, databases)
+            return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
+        cluster = store.on_behalf_of(request.user)
+        with fenced(body.fence) as wanted.conditions:
+            return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":
             raise
         raise Forbidden(refusal(request, WRITE)) from error
-    del reply.results[len(databases) :]
-    return reply
-
-
-def _submit(request: Request, wanted: requests.Request, databases: list[str], may_write: bool) -> Reply:
-    if any(databases):
-        with in_callers_trace(request.META):
-            done = transact(request.user, wanted, databases)
-        return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
-    cluster = store.on_behalf_of(request.user)
-    return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
 
 
 def _read(cluster: Cluster, wanted: requests.Request) -> requests.Reply:

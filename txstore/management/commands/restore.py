@@ -27,7 +27,7 @@ class Command(BaseCommand):
     def handle(self, *, folder: Path | None, jobs: int, drill: bool, **_: Any) -> None:
         begun = time.monotonic()
         try:
-            backup = archive.located(folder_of(folder))
+            backup = archive.located(folder_of(folder), must_be_clear=not drill)
             with shown_jobs(jobs) as shown:
                 done = restoring.drill(backup, shown) if drill else restoring.restore(store.cluster(), backup, shown)
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
