@@ -209,7 +209,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--idle-seconds", type=float, default=60.0, help="idle time before memory is measured")
     parser.add_argument("--cpu-seconds", type=float, default=30.0, help="duration of the idle CPU measurement")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="must be on a real file system")
-    parser.add_argument("--json", type=Path, default=Path("var/bench.json"))
+    parser.add_argument("--json", type=Path, default=Path("build/bench.json"))
     parser.add_argument("--multiplexed", action="store_true", help="our clients share connections")
     parser.add_argument("--assert", dest="judge", action=argparse.BooleanOptionalAction, default=True)
     return parser.parse_args()

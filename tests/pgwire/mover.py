@@ -27,14 +27,14 @@ def move(mishap: str) -> None:
     from txstore.transactional import current
 
     for alias in ("default", "billing"):
-        if mishap != f"{alias} is unused":
+        if not mishap.startswith(f"{alias} is "):
             connections[alias].cursor().execute("INSERT INTO moves (id) VALUES (%s)", [mishap])
     transaction.on_commit(lambda: print("hook"))
     if mishap == "the store refuses the commit":
         connections["default"].cursor().execute("UPDATE moves SET parent = 'none' WHERE id = %s", [mishap])
     elif mishap == "the store is marked for rollback":
         transaction.set_rollback(True)
-    elif mishap == "the client is used too":
+    elif mishap.endswith("the client is used too"):
         current().execute("SELECT 1")
     elif mishap == "the code raises":
         raise KeyError
@@ -59,7 +59,8 @@ def main(given: dict[str, Any]) -> None:
     if given["mishap"] == "death after the decision":
         commands.finish = die
     try:
-        distributed_atomic(using=["default", "billing"])(move)(given["mishap"])
+        using = ["default"] if given["mishap"].startswith("billing is not named") else ["default", "billing"]
+        distributed_atomic(using=using)(move)(given["mishap"])
     except Exception as error:
         print(type(error).__name__)
     assert not connections["default"].in_atomic_block

@@ -45,6 +45,8 @@ def run(server: SqlServer, billing: str, mishap: str) -> str:
         ("the store refuses the commit", "IntegrityError", [0, 0]),
         ("the store is marked for rollback", "", [0, 0]),
         ("the client is used too", "RuntimeError", [0, 0]),
+        ("billing is not named", "hook", [1, 0]),
+        ("billing is not named, and the client is used too", "RuntimeError", [0, 0]),
         ("death before the decision", "died", [0, 0]),
         ("death after the decision", "died", [1, 1]),
     ],

@@ -41,9 +41,7 @@ class BackendTables:
         self._atomic.enter_context(transaction.atomic(self._alias))
         yield
         own = connections[self._alias]
-        if scope.has_begun:
-            words = f"the database {self._alias} and transactional.current() are two transactions of the store"
-            raise RuntimeError(f"{words}: use only one of them; nothing was done")
+        self.refuse_second(scope)
         if own.needs_rollback:
             transaction.set_rollback(True, other)
             return
@@ -54,6 +52,11 @@ class BackendTables:
             (self._id,) = cursor.fetchone()
         if not self._id:  # it has neither written nor locked anything
             self._atomic.close()
+
+    def refuse_second(self, scope: Scope) -> None:
+        if scope.has_begun:
+            words = f"the database {self._alias} and transactional.current() are two transactions of the store"
+            raise RuntimeError(f"{words}: use only one of them; nothing was done")
 
     def commit(self, parts: Sequence[Part]) -> Decided:
         if not self._id:

@@ -179,14 +179,17 @@ def _within_test(aliases: Sequence[str], scope: Scope) -> Iterator[None]:
 def _with_backend(own: str, others: Sequence[str], scope: Scope, call: Call) -> Iterator[None]:
     """Runs a block in which the database `own` is the store itself."""
     share = BackendTables(own)
-    if not others:
-        with transaction.atomic(own):
+    try:
+        if others:
+            with outermost(others, scope, share, call), share.running(scope, others[0]):
+                yield
+            return
+        with transaction.atomic(own), entered(scope):
             transaction.on_commit(lambda: setattr(call, "is_committed", True), own)
             yield
-        return
-    try:
-        with outermost(others, scope, share, call), share.running(scope, others[0]):
-            yield
+            share.refuse_second(scope)
+            if transaction.get_rollback(own):
+                scope.after.clear()
     finally:
         scope.forget()
         share.forget()  # after an unknown outcome, the connection must not stay in its transaction
