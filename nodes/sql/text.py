@@ -63,7 +63,7 @@ def read(sql: str, style: int) -> Text:
     tokens = tokens[skipped:]
     kind, listed, names = _kind(tokens, bool(skipped)), None, None
     if kind == CONSTRAINTS:
-        return Text(tokens[-1].word, kind, listed=_name_list(tokens[2:-1]))
+        return Text(tokens[-1].word, kind, listed=_name_list(_without_schemas(tokens[2:-1])))
     if kind == DDL:
         listed = _remove_own_clauses(tokens, edits)
     else:
@@ -171,6 +171,12 @@ def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> 
             edits.append((Token("", tokens[at + 1].start, tokens[-1].end), ""))
             return _name_list(tokens[at + 4 : -1])
     return None
+
+
+def _without_schemas(tokens: list[Token]) -> list[Token]:
+    """SET CONSTRAINTS finds its names in all schemas."""
+    dots = {at for at, token in enumerate(tokens) if token.word == "." and at}
+    return [token for at, token in enumerate(tokens) if at not in dots and at + 1 not in dots]
 
 
 def _name_list(tokens: list[Token]) -> tuple[str, ...]:
