@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db.backends.postgresql import base, operations, schema
+from django.db import DEFAULT_DB_ALIAS
+from django.db.backends.postgresql import base, operations
 
 from txstore.backend.creation import DatabaseCreation
 from txstore.backend.features import DatabaseFeatures
 from txstore.backend.introspection import DatabaseIntrospection
+from txstore.backend.materialized import Cursor, DebugCursor
+from txstore.backend.schema import DatabaseSchemaEditor
 
 DEFAULTS = {"NAME": "txstore", "HOST": "127.0.0.1", "PORT": 5433}
 UNICODE = "COLLATE pg_c_utf8"  # under the store's own collation, UPPER changes only ASCII letters
@@ -31,11 +34,6 @@ class DatabaseOperations(operations.DatabaseOperations):
                 cursor.execute(sql)
 
 
-class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
-    def _create_like_index_sql(self, model: Any, field: Any) -> None:
-        """Text compares bytewise, so a second index for LIKE would equal the first."""
-
-
 class DatabaseWrapper(base.DatabaseWrapper):
     """The vendor stays "postgresql", so that applications choose their SQL for PostgreSQL."""
 
@@ -45,6 +43,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     introspection_class = DatabaseIntrospection
     ops_class = DatabaseOperations
     SchemaEditorClass = DatabaseSchemaEditor
+    commits_before_ddl = False  # a schema editor that began outside a transaction is open
 
     operators = {
         name: sql.replace("UPPER(%s)", f"UPPER(%s::text {UNICODE})")
@@ -55,14 +54,20 @@ class DatabaseWrapper(base.DatabaseWrapper):
         for name, sql in base.DatabaseWrapper.pattern_ops.items()
     }
 
-    def __init__(self, settings_dict: dict[str, Any], *args: Any) -> None:
+    def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         settings_dict.update({name: value for name, value in DEFAULTS.items() if not settings_dict.get(name)})
         # The nodes keep a plan for each text, so values must not be part of the text.
         settings_dict["OPTIONS"].setdefault("server_side_binding", True)
-        super().__init__(settings_dict, *args)
+        super().__init__(settings_dict, alias)
 
     def get_connection_params(self) -> dict[str, Any]:
         if self.timezone_name != "UTC":
             words = "txstore's time zone is UTC: set USE_TZ = True, and give the database no TIME_ZONE of its own."
             raise ImproperlyConfigured(words)
         return super().get_connection_params()
+
+    def make_cursor(self, cursor: Any) -> Cursor:
+        return Cursor(cursor, self)
+
+    def make_debug_cursor(self, cursor: Any) -> DebugCursor:
+        return DebugCursor(cursor, self)

@@ -18,11 +18,15 @@ _OF_DJANGO = ("server_side_binding", "pool", "cursor_factory", "prepare_threshol
 class DatabaseCreation(creation.DatabaseCreation):
     """The cluster needs the server's packages. `--keepdb` keeps nothing."""
 
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self._cleanup = ExitStack()
+
     def _get_test_db_name(self) -> str:
         return str(self.connection.settings_dict["NAME"])
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
-        self._cleanup, given = ExitStack(), self.connection.settings_dict
+        given = self.connection.settings_dict
         atexit.register(self._cleanup.close)  # Django does not destroy the database if migrating it fails
         home, port = self._cleanup.enter_context(scratch_cluster())
         self._cleanup.callback(self._connect_to, {name: given[name] for name in _CONNECTION})

@@ -1,10 +1,12 @@
 """Django's test runner runs these, for test_tools.py."""
 
 from decimal import Decimal
+from typing import Any
 
 import pytest
 from django.contrib.auth.models import Group, User
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, ProgrammingError, connection, migrations, transaction
+from django.db.migrations.state import ProjectState
 from django.db.models import F, Sum
 from django.test import TestCase, TransactionTestCase
 
@@ -27,6 +29,10 @@ class Orders(TestCase):
             Order.objects.create(email=self.order.email)
         assert self.order.delete()[0] == 4
 
+    def test_a_schema_change_does_not_commit_the_test(self) -> None:
+        with pytest.raises(transaction.TransactionManagementError), connection.schema_editor() as editor:
+            editor.execute("CREATE TABLE early (a int)")
+
     def test_the_admin(self) -> None:
         self.client.force_login(User.objects.create_superuser("root"))
         assert self.client.post("/admin/auth/group/add/", {"name": "staff"}).status_code == 302
@@ -43,3 +49,40 @@ class Commits(TransactionTestCase):
         with transaction.atomic():
             assert Order.objects.select_for_update().get(pk=order.pk) == order
         assert order.line_set.explain().count("\n") == 1
+
+    def test_django_opens_a_connection_without_a_database_name(self) -> None:
+        with connection._nodb_cursor() as cursor:
+            assert cursor.execute("SELECT current_database()").fetchall() == [("txstore",)]
+
+    def test_python_in_a_migration_changes_rows_and_the_schema(self) -> None:
+        def forwards(_: object, editor: Any) -> None:
+            Order.objects.create(email="ada@example.com")
+            editor.execute('ALTER TABLE shop_order ALTER email TYPE varchar(80) COLLATE "C"')
+            Order.objects.update(email="bob@example.com")
+
+        migration = migrations.Migration("collate", "shop")
+        migration.operations = [migrations.RunPython(forwards)]
+        with connection.schema_editor() as editor:
+            migration.apply(ProjectState(), editor)
+        assert Order.objects.get().email == "bob@example.com"
+        assert rows("SHOW txstore.commit_before_ddl") == [("off",)]
+
+    def test_a_materialized_view_changes_only_when_it_is_refreshed(self) -> None:
+        Order.objects.create(email="a;b")
+        create = "CREATE MATERIALIZED VIEW IF NOT EXISTS Kept AS SELECT email FROM shop_order WHERE email LIKE '%;%'"
+        rows(f"-- a script\n{create} WITH DATA; CREATE UNIQUE INDEX ON kept (email);")
+        Order.objects.create(email="c;d")
+        assert rows(f"{create}; TABLE kept") == [("a;b",)]
+        assert rows("REFRESH MATERIALIZED VIEW CONCURRENTLY kept; TABLE kept ORDER BY 1") == [("a;b",), ("c;d",)]
+        assert rows('REFRESH MATERIALIZED VIEW "kept" WITH NO DATA; TABLE kept') == []
+        rows("DROP MATERIALIZED VIEW kept; DROP MATERIALIZED VIEW IF EXISTS shop_order")
+        with pytest.raises(ProgrammingError):
+            rows("REFRESH MATERIALIZED VIEW shop_order")
+        assert Order.objects.count() == 2
+        assert not any("kept" in name for name in connection.introspection.table_names(include_views=True))
+
+
+def rows(sql: str) -> list[Any]:
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchall() if cursor.description else []
