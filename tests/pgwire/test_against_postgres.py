@@ -47,6 +47,7 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
         "SET LOCAL application_name = E'\\x41\\101'", "SHOW application_name", "ROLLBACK TO s", "SHOW application_name",
         "ROLLBACK", "SELECT current_setting('application_name')", "SET nothing = 1", "SET server_version = 1",
         "SHOW nothing", "SHOW block_size", "SET statement_timeout = 'soon'", "DISCARD ALL", "SHOW application_name",
+        "SET client_encoding = utf_8", "SHOW client_encoding",
     ],
     "cursors": [
         f"DECLARE c CURSOR FOR {ALL}", "BEGIN", f"DECLARE c CURSOR FOR {ALL}", f"DECLARE h CURSOR WITH HOLD FOR {ALL}",

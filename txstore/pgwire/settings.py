@@ -80,7 +80,7 @@ _SETTABLE: dict[str, tuple[str, Check]] = {
     **{name: (value, str) for name, value in _WITHOUT_EFFECT.items()},
     "application_name": ("", str),
     "bytea_output": _only("hex", "hex"),
-    "client_encoding": _only("UTF8", "'?(utf-?8|unicode|sql_ascii)'?"),
+    "client_encoding": _only("UTF8", "'?(utf[-_]?8|unicode|sql_ascii)'?"),
     "datestyle": _only("ISO, MDY", "iso(, *(mdy|ymd))?"),
     "default_transaction_isolation": _SERIALIZABLE,
     "transaction_isolation": _SERIALIZABLE,
