@@ -11,12 +11,13 @@ little behind the clocks, so a read waits for a timestamp up to a second ahead, 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from nodes import ids
 from nodes.core.oracle import at_ms
 from nodes.errors import BadRequest
+from nodes.requests import Request
 
 MAX_CHARACTERS = 64
 MAX_TIMESTAMP = 2**63 - 1
@@ -50,6 +51,15 @@ class AsOf:
             words = f"as_of is {ts}, which lies below the session token {self.session_token}: leave one of them out"
             raise BadRequest(words, sqlstate="22023")
         return ts
+
+
+def past_of(request: Request) -> AsOf | None:
+    """Parses `as_of`. Raises BadRequest if it is malformed or comes with `max_staleness_ms`."""
+    as_of = parse(request.as_of)
+    if as_of is not None and request.max_staleness_ms:
+        words = "as_of names the past, and max_staleness_ms leaves it open: leave one of them out; nothing happened"
+        raise BadRequest(words, sqlstate="22023")
+    return as_of and replace(as_of, session_token=request.session_token)
 
 
 def parse(text: str) -> AsOf | None:

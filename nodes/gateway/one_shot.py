@@ -14,7 +14,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -35,7 +34,7 @@ from nodes.errors import (
     Unavailable,
 )
 from nodes.gateway.access import Snapshot, Steps
-from nodes.gateway.as_of import AsOf, parse
+from nodes.gateway.as_of import AsOf, past_of
 from nodes.gateway.attempts import HOME
 from nodes.gateway.execution import Execution, in_pages, needs_pages
 from nodes.gateway.follower_reads import Wanted
@@ -79,7 +78,7 @@ class OneShot:
         self.bounds: list[Bound] = []
         self.task: Task | None = None
         self._keyed = keyed(request, user)
-        self._as_of = _past(request)
+        self._as_of = past_of(request)
         self._gateway = gateway
         self._around = gateway.surroundings
         self._deadline = deadline_after(self._around.now, request.timeout_ms)
@@ -395,12 +394,3 @@ class OneShot:
             raise answer
         answer.ts = max(answer.ts, self.request.session_token)
         return answer
-
-
-def _past(request: Request) -> AsOf | None:
-    """Parses `as_of`. Raises BadRequest if it is malformed or comes with `max_staleness_ms`."""
-    as_of = parse(request.as_of)
-    if as_of is not None and request.max_staleness_ms:
-        words = "as_of names the past, and max_staleness_ms leaves it open: leave one of them out; nothing happened"
-        raise BadRequest(words, sqlstate="22023")
-    return as_of and replace(as_of, session_token=request.session_token)

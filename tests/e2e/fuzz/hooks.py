@@ -48,8 +48,6 @@ OF_NODES = ("for 3 replicas", "there is a node")
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def map_body(context: Any, body: Any) -> Any:
     """Replaces the statements of a valid body. Invalid bodies are intentional and stay unchanged."""
-    if context.operation.label == "POST /api/v1/locks" and _validator(context.operation, "LockRequest").is_valid(body):
-        return {**body, "wait_ms": min(body.get("wait_ms", 0), 10)}  # the fuzzer holds the lock itself
     shape = WITH_STATEMENTS.get(context.operation.label)
     if shape is None or not _validator(context.operation, shape).is_valid(body) or "statements" not in body:
         return body
@@ -74,7 +72,10 @@ def _with_meaning(statement: Any) -> Any:
 
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def filter_case(context: Any, case: Any) -> bool:
-    """Skips cases that would remove a node, or put the empty id of a read into a path."""
+    """Skips cases that would remove a node, wait long for the fuzzer's own lock, or put a read's empty id in a path."""
+    wait_ms = case.body.get("wait_ms") if isinstance(case.body, dict) else None
+    if isinstance(wait_ms, int | float) and 500 < wait_ms <= 60_000:
+        return False
     if case.operation.label == "DELETE /api/v1/nodes/{node}" and (case.query or {}).get("fewer_replicas"):
         return False
     return all(value != "" for value in (case.path_parameters or {}).values())
