@@ -237,6 +237,7 @@ class OneShot:
         return await self._attempt({}, work)
 
     def _on_planned(self, txn: bytes, bounds: list[Bound]) -> None:
+        refuse_locks_on_leases(bounds, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
             self.bounds = self._gateway.statistics.current[txn] = bounds
 

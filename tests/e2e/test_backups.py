@@ -12,9 +12,11 @@ from typing import Any
 
 import msgspec
 import pytest
+from django.utils import timezone
 
 from monitoring.checks import collect
 from monitoring.checks.backups import BackupAge
+from monitoring.checks.base import Sight
 from nodes.client import Cluster
 from nodes.errors import ConstraintViolation
 from tests.e2e.cluster import ROOT, LocalCluster, served
@@ -40,6 +42,8 @@ SCHEMA = [
     "CREATE TABLE log (line text DEFAULT 'none', at timestamptz)",
     "CREATE TABLE empty (id jsonb PRIMARY KEY)",
     "CREATE VIEW bosses AS SELECT name, boss FROM people GROUP BY name",
+    "CREATE TABLE files (id serial PRIMARY KEY, content text)",
+    "INSERT INTO files (content) VALUES (repeat('a', 1000000)), (repeat('b', 1900000))",
     "CREATE TABLE nothing ()",
     "INSERT INTO nothing DEFAULT VALUES",
     "CREATE DOMAIN years AS int CHECK (VALUE >= 0)",
@@ -164,6 +168,10 @@ def test_the_schedule_keeps_the_newest_backups_and_the_check_judges_their_age(
     assert state() == "ok"
     settings.BACKUPS = tmp_path
     (tmp_path / "of someone else").mkdir()
+    (foreign := tmp_path / f"{timezone.now():%FT%H%M%S.%fZ}_another").mkdir()
+    monkeypatch.setattr(collect, "status", lambda: Sight(None, last=source.status(wide=False)))
+    assert state() == "warn"
+    foreign.rmdir()
     for before, count, hours in [("warn", 1, 23), ("ok", 1, 4), ("warn", 2, 51), ("fail", 2, 0)]:
         assert state() == before
         tasks.back_up(every_hours=24, keep=2)

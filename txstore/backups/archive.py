@@ -71,10 +71,12 @@ class Tally(io.BytesIO):
 
     def __init__(self, target: IO[bytes] | gzip.GzipFile | None = None) -> None:
         self._target, self._count, self._sum = target, 0, 0
+        self.longest = 0  # bytes of one line
 
     def write(self, data: Any) -> int:
         lines = data.split(b"\n")[:-1]
         self._count += len(lines)
+        self.longest = max([self.longest, *map(len, lines)])
         self._sum += sum(int.from_bytes(hashlib.sha256(line).digest()) for line in lines)
         return len(data) if self._target is None else self._target.write(data)
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import gzip
+import logging
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +17,10 @@ from nodes.requests import Definition
 from txstore.backups import archive, schema
 from txstore.backups.archive import BackupError, Manifest, SequenceState, TableFile, Tally
 from txstore.backups.jobs import TIMEOUT_S, Jobs
+
+MOST_ROW_BYTES = 2_000_000  # a load may send a row twice in one request
+
+logger = logging.getLogger(__name__)
 
 
 def back_up(cluster: Cluster, folder: Path, jobs: Jobs, keep: int = 0) -> tuple[Path, Manifest]:
@@ -59,4 +64,6 @@ def _save_table(cluster: Cluster, ts: int, part: Path, table: Definition, progre
     path = part / f"{table.id}.jsonl.gz"
     with gzip.open(path, "wb", compresslevel=1) as file:
         cluster.unload(table.name, tally := Tally(file), "jsonl", progress, TIMEOUT_S, ts)
+    if tally.longest > MOST_ROW_BYTES:
+        logger.warning("%s has a row of %d bytes, which may be too large for a restore", table.name, tally.longest)
     return TableFile(table.name, path.name, archive.sha256_of(path), tally.rows)

@@ -8,6 +8,7 @@ from pathlib import Path
 from django.conf import settings
 from django.utils import timezone
 
+from monitoring.checks import collect
 from monitoring.checks.backups import Backups
 from txstore import store
 from txstore.backups import archive
@@ -26,11 +27,13 @@ def back_up_if_due(every_hours: float, keep: int) -> Path | None:
 
 
 def condition() -> Backups | None:
-    """Returns None unless backups are scheduled."""
+    """Returns None unless backups are scheduled. Those of other clusters do not count, once this one has answered."""
     if settings.BACKUPS is None:
         return None
     try:
-        names = archive.names_in(settings.BACKUPS)
+        status = collect.status().last
+        found = archive.names_in(settings.BACKUPS)
+        names = [name for name in found if status is None or archive.cluster_of(name) == status["cluster_id"]]
         return Backups(names[-1], (timezone.now() - archive.time_of(names[-1])).total_seconds()) if names else Backups()
     except (OSError, ValueError) as error:
         return Backups(why=str(error))

@@ -44,7 +44,7 @@ def register(user: AbstractUser, service: str, name: str, **fields: Any) -> Heal
         is_changed = any(getattr(row, field) != value for field, value in fields.items())
         if is_changed or not is_probed:
             fields |= {"passed_at": None if is_probed else now, "failure": ""}
-        for field, value in {**fields, "registered_at": now}.items():
+        for field, value in {**fields, "owner": user, "registered_at": now}.items():
             setattr(row, field, value)
         row.save()
     return _health(row)
@@ -59,10 +59,9 @@ def remove(user: AbstractUser, service: str, name: str) -> None:
 
 
 def names(after: str, limit: int) -> list[str]:
-    """Returns the next names of services."""
-    later = ServiceInstance.objects.filter(service__gt=after).order_by("service")
-    found = later.values_list("service", flat=True).distinct()[:limit]
-    return sorted([*found, *([NODES] if after < NODES else [])])[:limit]
+    """Returns the next names of services in bytewise order, which Django's database may not have."""
+    found = {NODES, *ServiceInstance.objects.values_list("service", flat=True).distinct()}
+    return sorted(name for name in found if name > after)[:limit]
 
 
 def instances(service: str) -> list[Health]:

@@ -41,9 +41,12 @@ def batches(layout: Layout, records: Iterator[Record], skip: int, most_rows: int
         return
     texts, batch, size = layout.insertion(first.names), [], 0
     for record in islice(_checked(layout, first, records), skip, None):
+        if most_rows and batch and size + len(record.text) > BATCH_BYTES:
+            yield Batch(texts, batch)
+            batch, size = [], 0
         batch.append(record)
         size += len(record.text)
-        if most_rows and (len(batch) == most_rows or size >= BATCH_BYTES):
+        if len(batch) == most_rows:
             yield Batch(texts, batch)
             batch, size = [], 0
     if batch:
