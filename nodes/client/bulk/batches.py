@@ -39,7 +39,7 @@ def batches(layout: Layout, records: Iterator[Record], skip: int, most_rows: int
     first = next(records, None)
     if first is None:
         return
-    texts, batch, size = layout.insertion(first.names), [], 0
+    texts, batch, size = layout.insertion(first.names), list[Record](), 0
     for record in islice(_checked(layout, first, records), skip, None):
         if most_rows and batch and size + len(record.text) > BATCH_BYTES:
             yield Batch(texts, batch)
