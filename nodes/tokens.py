@@ -33,6 +33,14 @@ def tokens_of(sql: str) -> list[Token]:
     return found
 
 
+def statements_of(script: str) -> list[list[Token]]:
+    """Returns the tokens of each statement that is not empty."""
+    tokens = tokens_of(script)
+    ends = [at for at, token in enumerate(tokens) if token.word == ";"]
+    parts = [tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True)]
+    return [part for part in parts if part]
+
+
 def name(word: str) -> str:
     """Folds and shortens an identifier as PostgreSQL does."""
     folded = word[1:-1].replace('""', '"') if word[0] == '"' else word.translate(_LOWER)

@@ -8,13 +8,10 @@ A flip is reported if it leads to or from `warn` or `fail`. The receiver may get
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import datetime
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from http.client import HTTPException
 from itertools import takewhile
-from threading import Timer
 from typing import Any
 from urllib.parse import urlsplit
 from urllib.request import HTTPHandler, HTTPRedirectHandler, HTTPSHandler, Request, build_opener
@@ -26,6 +23,7 @@ from django.utils import timezone
 from monitoring.alerts.catalog import links
 from monitoring.alerts.models import FIRING, Alert
 from monitoring.alerts.muting import Muting
+from monitoring.brief_http import BriefConnection, BriefSecureConnection
 from monitoring.checks.rules import ADVICE
 from monitoring.checks.verdicts import is_bad
 from monitoring.models import Flip
@@ -98,36 +96,14 @@ class _NoRedirect(HTTPRedirectHandler):
         return None
 
 
-class _Brief(HTTPConnection):
-    """Limits the time for the whole response. `timeout` alone applies to each read."""
-
-    def getresponse(self) -> HTTPResponse:
-        end = Timer(PATIENCE_S, _end, [self.sock])
-        end.start()
-        try:
-            return super().getresponse()
-        finally:
-            end.cancel()
-
-
-class _BriefSecure(_Brief, HTTPSConnection):
-    pass
-
-
-def _end(connection: socket.socket) -> None:
-    """Wakes up a thread that is reading from the connection."""
-    with suppress(OSError):
-        socket.socket.shutdown(connection, socket.SHUT_RDWR)
-
-
 class _Plain(HTTPHandler):
     def http_open(self, request: Request) -> Any:
-        return self.do_open(_Brief, request)
+        return self.do_open(BriefConnection, request)
 
 
 class _Secure(HTTPSHandler):
     def https_open(self, request: Request) -> Any:
-        return self.do_open(_BriefSecure, request, context=self._context)
+        return self.do_open(BriefSecureConnection, request, context=self._context)
 
 
 _opener = build_opener(_NoRedirect, _Plain, _Secure)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from monitoring.checks.base import CLUSTER, Check, Known
-from monitoring.checks.verdicts import FAIL, OK, WARN, Sample
+from monitoring.checks.verdicts import FAIL, OK, WARN, Sample, level
 
 
 @dataclass(frozen=True)
@@ -38,5 +38,5 @@ class BackupAge(Check):
         if not facts.newest:
             return [Sample(CLUSTER, WARN, "there is no backup yet")]
         hours = facts.age_s / 3_600
-        state = FAIL if hours >= self.fail_hours else WARN if hours >= self.warn_hours else OK
+        state = level(hours, self.warn_hours, self.fail_hours)
         return [Sample(CLUSTER, state, f"the newest backup, {facts.newest}, is {hours:.1f} hours old", round(hours, 2))]

@@ -18,7 +18,7 @@ from monitoring.checks.backups import BackupAge
 from monitoring.checks.base import CLUSTER, MIB, Check, Known, Sight, Status, parted, unjudged, unseen
 from monitoring.checks.databases import Condition, faults
 from monitoring.checks.metric_rules import METRIC_CHECKS
-from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, worst
+from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, level, worst
 
 SELF_CHECK = "self_check"  # judged by its own checker (selfcheck/), not by a rule
 WATCH, LATE = "watch", "checks"  # the web server judges whether the checks run at all
@@ -156,7 +156,7 @@ class ReplicaLag(StatusCheck):
         lag = worst["lag"]
         if stopped:
             return Sample(name, FAIL, f"a replica on {name} has stopped: {'; '.join(stopped)}", lag)
-        state = _level(lag, self.warn_entries, self.fail_entries)
+        state = level(lag, self.warn_entries, self.fail_entries)
         words = f"{name} is {lag} entries behind, in {group}" if lag else f"{name} has all entries"
         ages = [ago_ms // 1000 for group, _ in replicas if (ago_ms := compared.get(group)) is not None]
         if ages and max(ages) >= UNCOMPARED_S:
@@ -181,7 +181,7 @@ class InDoubtAge(StatusCheck):
 
     def seen(self, status: Status, known: Known) -> Iterator[Sample]:
         count, oldest_ms = status["in_doubt"]["count"], status["in_doubt"]["oldest_ms"]
-        state = _level(oldest_ms, self.warn_ms, self.fail_ms)
+        state = level(oldest_ms, self.warn_ms, self.fail_ms)
         words = f"{count} in doubt, the oldest for {oldest_ms / 1000:g} s" if count else "none in doubt"
         yield Sample(CLUSTER, state, words, oldest_ms)
 
@@ -241,7 +241,7 @@ class ClockDifference(StatusCheck):
                 continue
             ahead_ms = node["clock_ahead_ms"] - median_low(clocks)
             words = f"{node['name']} is {abs(ahead_ms)} ms {'ahead of' if ahead_ms > 0 else 'behind'} the median clock"
-            state, was_set = _level(abs(ahead_ms), self.warn_ms, self.fail_ms), _clock_set(status, node["node"])
+            state, was_set = level(abs(ahead_ms), self.warn_ms, self.fail_ms), _clock_set(status, node["node"])
             if was_set:
                 state, words = FAIL if state == FAIL else WARN, f"{words}; it was set {was_set}"
             yield Sample(node["name"], state, words, ahead_ms)
@@ -318,11 +318,6 @@ def at_work(program: str, silent_s: float | None, watched_s: float) -> Sample:
     has_begun = silent_s is not None and silent_s < watched_s
     state = FAIL if has_begun or watched_s > START_S else UNKNOWN
     return Sample(program, state, f"{program} gives no sign of life")
-
-
-def _level(value: float, warn: float, fail: float) -> str:
-    """Returns the state of a value for which larger is worse."""
-    return FAIL if value >= fail else WARN if value >= warn else OK
 
 
 CHECKS: dict[str, type[Check]] = {

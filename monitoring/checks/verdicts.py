@@ -97,6 +97,11 @@ def judge(
     return after, changes
 
 
+def level(value: float, warn: float, fail: float) -> str:
+    """Returns the state of a value for which larger is worse."""
+    return FAIL if value >= fail else WARN if value >= warn else OK
+
+
 def worst(states: Iterable[str]) -> str:
     """Returns the worst state, or UNKNOWN if there is none."""
     return max(states, key=SEVERITY.__getitem__, default=UNKNOWN)

@@ -31,6 +31,16 @@ def examples(page: Path, language: str) -> list[tuple[str, str]]:
     return [(code, shown or "") for name, code, shown in EXAMPLE.findall(page.read_text()) if name == language]
 
 
+def run_python_examples(page: Path) -> dict[str, Any]:
+    """Runs the blocks in order, checks what each prints, and returns the names that they have defined."""
+    names: dict[str, Any] = {"__name__": "__main__"}
+    for code, shown in examples(page, "python"):
+        with contextlib.redirect_stdout(io.StringIO()) as said:
+            exec(compile(code, page.name, "exec"), names)
+        assert said.getvalue() == shown, code
+    return names
+
+
 @pytest.fixture
 def at_home(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, settings: Any) -> Iterator[LocalCluster]:
     """Points this process and its children at the cluster's home."""
@@ -44,14 +54,9 @@ def at_home(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, settin
 
 
 def test_the_examples_of_the_client_print_what_they_show(at_home: LocalCluster) -> None:
-    names: dict[str, Any] = {"__name__": "__main__"}
     found = list(examples(DOCS / "client.md", "python"))
     assert len([shown for _, shown in found if shown]) >= 7
-    for code, shown in found:
-        said = io.StringIO()
-        with contextlib.redirect_stdout(said):
-            exec(compile(code, "client.md", "exec"), names)
-        assert said.getvalue() == shown, code
+    names = run_python_examples(DOCS / "client.md")
     names["cluster"].close()
 
 

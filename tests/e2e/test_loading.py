@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import io
 import json
 import os
@@ -26,7 +25,7 @@ from nodes.errors import NotFound, StoreError
 from tests.e2e.cluster import ROOT, LocalCluster
 from tests.e2e.logs import faults
 from tests.e2e.rest import Door, check_problem
-from tests.e2e.test_documents import DOCS, examples
+from tests.e2e.test_documents import DOCS, examples, run_python_examples
 from tests.e2e.web import WebServer
 from txstore.api.endpoints.rows import TYPES
 
@@ -245,12 +244,7 @@ def test_the_examples_of_the_page_work(
     assert len(set(re.findall(r"as of (\d+)", run.stdout))) == 1
     for shown in ('[[1,"Emma"]]', '[[2,"Guards! Guards!, signed"]]', '{"row_count":1}', '"title":"Persuasion"'):
         assert shown in run.stdout
-    names: dict[str, Any] = {}
-    for code, shown in examples(DOCS / "loading.md", "python"):
-        with contextlib.redirect_stdout(io.StringIO()) as said:
-            exec(code, names)
-        assert said.getvalue() == shown
-    names["cluster"].close()
+    run_python_examples(DOCS / "loading.md")["cluster"].close()
 
 
 def test_the_command_says_how_to_continue(client: Cluster, web: WebServer, tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import json
 import os
 import socket
@@ -23,7 +22,7 @@ from nodes.errors import BadRequest, Forbidden, LockLost, LockNotAvailable, NotS
 from tests.e2e import leases
 from tests.e2e.cluster import HOST, ROOT, free_ports
 from tests.e2e.rest import Answer, Door
-from tests.e2e.test_documents import DOCS, examples
+from tests.e2e.test_documents import DOCS, examples, run_python_examples
 from tests.e2e.test_supervisor import eventually
 from tests.pgwire.site import WAIT_S, SqlServer, site
 from txstore import store
@@ -63,12 +62,7 @@ def wait_for_claims(cluster: Cluster, name: str, count: int) -> None:
 
 
 def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> None:
-    names: dict[str, Any] = {}
-    for code, shown in examples(DOCS / "locks.md", "python"):
-        with contextlib.redirect_stdout(io.StringIO()) as said:
-            exec(code, names)
-        assert said.getvalue() == shown
-    names["cluster"].close()
+    run_python_examples(DOCS / "locks.md")["cluster"].close()
     with server.connect() as connection:
         connection.execute("".join(code for code, _ in examples(DOCS / "locks.md", "sql")))
     assert cluster.query("SELECT * FROM reports")[:] == [[2, 1]]

@@ -21,6 +21,7 @@ from typing import IO, Annotated, Any
 import msgspec
 
 from nodes.requests import Definition
+from txstore.config.home import sync
 
 MANIFEST, MANIFEST_SUM = "manifest.json", "manifest.sha256"
 FORMAT = 1
@@ -135,9 +136,9 @@ def written(folder: Path, cluster: str) -> Iterator[tuple[Path, Path]]:
     try:
         yield part, final
         for path in [*part.iterdir(), part]:
-            _sync(path)
+            sync(path)
         part.rename(final)
-        _sync(folder)
+        sync(folder)
     finally:
         shutil.rmtree(part, ignore_errors=True)
 
@@ -174,11 +175,3 @@ def sha256_of(path: Path) -> str:
 def _verify(path: Path, sha256: str) -> None:
     if sha256_of(path) != sha256:
         raise BackupError(f"{path} is damaged, because it does not have its checksum: take another backup")
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from pathlib import Path
 
 from django.conf import settings
 from django.utils import timezone
@@ -16,14 +15,13 @@ from txstore.backups.jobs import Jobs
 from txstore.backups.saving import back_up
 
 
-def back_up_if_due(every_hours: float, keep: int) -> Path | None:
-    """Returns the new backup. Raises ValueError for wrong arguments, and what `back_up` raises."""
+def back_up_if_due(every_hours: float, keep: int) -> None:
+    """Raises ValueError for wrong arguments, and what `back_up` raises."""
     if type(keep) is not int or keep < 1 or type(every_hours) not in (int, float) or not 0 < every_hours < math.inf:
         raise ValueError("keep must be a whole number of at least 1, and every_hours must be a positive number")
     found = condition()
-    if found is None or (found.newest and found.age_s < every_hours * 3_600):
-        return None
-    return back_up(store.cluster(), settings.BACKUPS, Jobs(at_once=2), keep)[0]
+    if found is not None and (not found.newest or found.age_s >= every_hours * 3_600):
+        back_up(store.cluster(), settings.BACKUPS, Jobs(at_once=2), keep)
 
 
 def condition() -> Backups | None:

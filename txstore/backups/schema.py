@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from graphlib import TopologicalSorter
 
+from psycopg.sql import Identifier
+
 from nodes.requests import Definition
-from nodes.tokens import tokens_of
+from nodes.tokens import statements_of
 
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
 # These tables belong to the running cluster: its health checks, its locks, and its decisions for other databases.
@@ -32,7 +34,7 @@ def before_rows(definitions: list[Definition]) -> Requests:
         if each.kind not in (PRIMARY_KEY, FOREIGN_KEY):
             first, *others = _statements(each.script)
             if each.shard_by:
-                first += f" SHARD BY ({', '.join(map(_quoted, each.shard_by))})"
+                first += f" SHARD BY ({', '.join(Identifier(name).as_string() for name in each.shard_by)})"
             listed = [first, *(_statements(keys[each.name].script) if each.name in keys else ()), *others]
             requests += [listed[at : at + MOST_STATEMENTS] for at in range(0, len(listed), MOST_STATEMENTS)]
     return requests
@@ -50,10 +52,4 @@ def _in_order(definitions: list[Definition]) -> list[Definition]:
 
 
 def _statements(script: str) -> list[str]:
-    ends = [token.start for token in tokens_of(script) if token.word == ";"]
-    parts = (script[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(script)], strict=True))
-    return [part.strip() for part in parts if part.strip()]
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+    return [script[tokens[0].start : tokens[-1].end] for tokens in statements_of(script)]

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
-from nodes.tokens import Token, name, tokens_of
+from nodes.tokens import Token, name, statements_of
 from txstore.pgwire.errors import refusal
 
 READ, WRITE, DDL, OWN = "read", "write", "ddl", "own"
@@ -101,10 +101,7 @@ def split(text: str) -> tuple[Command, ...]:
 
 
 def _split(text: str) -> tuple[Command, ...]:
-    tokens = tokens_of(text)
-    ends = [at for at, token in enumerate(tokens) if token.word == ";"]
-    parts = (tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True))
-    return tuple([_command(text, part, 0) for part in parts if part])
+    return tuple([_command(text, part, 0) for part in statements_of(text)])
 
 
 _cache: dict[str, tuple[Command, ...]] = {}

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import timedelta
-from http.client import HTTPConnection, HTTPException
+from http.client import HTTPException
 
 from celery import shared_task
 from django.utils import timezone
 
+from monitoring.brief_http import BriefConnection
 from txstore.models import ServiceInstance
 
 PATIENCE_S, AT_ONCE = 2.0, 32
@@ -40,22 +40,12 @@ def check_services() -> None:
 def _probe(row: ServiceInstance) -> str:
     """Returns why the instance fails, or ""."""
     try:
-        with closing(HTTPConnection(row.address, timeout=PATIENCE_S)) as connection:
+        with closing(BriefConnection(row.address, timeout=PATIENCE_S)) as connection:
             connection.connect()
             if row.kind == ServiceInstance.TCP:
                 return ""
-            cutter = threading.Timer(PATIENCE_S, _cut, [connection.sock])  # a slow answer never meets the timeout
-            cutter.start()
-            try:
-                connection.request("GET", row.path)
-                status = connection.getresponse().status
-            finally:
-                cutter.cancel()
+            connection.request("GET", row.path)
+            status = connection.getresponse().status
     except (OSError, HTTPException, ValueError, OverflowError) as error:
         return f"it does not answer: {type(error).__name__}"
     return "" if 200 <= status < 300 else f"it answers with the status {status}"
-
-
-def _cut(connected: socket.socket) -> None:
-    with suppress(OSError):
-        connected.shutdown(socket.SHUT_RDWR)

@@ -63,8 +63,11 @@ class Renewed:
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
         """Raises LockLost if the lock was lost within the block, unless the block has raised an error of its own."""
-        with suppress(*([] if error is None else [LockLost])):
+        try:
             await self.release()
+        except LockLost:
+            if error is None:
+                raise
 
     @property
     def is_held(self) -> bool:
