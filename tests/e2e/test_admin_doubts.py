@@ -77,12 +77,14 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
             waiting = threads.submit(client.execute, ADD, [10, rows[0]], timeout=300.0)  # and this all the browsing
             found = eventually(lambda: in_doubt(client), 30)
             _look(window, found)
-            _resolve(window, found, "c1 did not say what it decided", "unknown")
+            _ask_to_resolve(window, found)
+            _confirm(window, found, "c1 did not say what it decided", "unknown")
             with pytest.raises(OutcomeUnknown):
                 doubtful.result()
+            _ask_to_resolve(window, found)  # once c1 is back, the transaction ends by itself and leaves the page
             for node in STOPPED:
                 cluster.resume(node)
-            _resolve(window, found, f"{found.id} (was committed|is aborted)", "happened")
+            _confirm(window, found, f"{found.id} (was committed|is aborted)", "happened")
             assert waiting.result().row_count == 1
             eventually(lambda: not client.transactions(IN_DOUBT).transactions, 30)
             window.open(PAGE)
@@ -126,7 +128,7 @@ def _look(window: Window, found: Transaction) -> None:
     page.set_viewport_size({"width": 1440, "height": 900})
 
 
-def _resolve(window: Window, found: Transaction, words: str, outcome: str) -> None:
+def _ask_to_resolve(window: Window, found: Transaction) -> None:
     page = window.page
     window.open(PAGE)
     page.get_by_role("link", name=f"Resolve {found.id}").click()
@@ -136,6 +138,10 @@ def _resolve(window: Window, found: Transaction, words: str, outcome: str) -> No
         assert window.overflow() == 0
         window.shoot(f"resolve-at-{width}")
     page.set_viewport_size({"width": 1440, "height": 900})
+
+
+def _confirm(window: Window, found: Transaction, words: str, outcome: str) -> None:
+    page = window.page
     page.get_by_role("button", name="Resolve it").click()
     expect(page.get_by_text(re.compile(words))).to_be_visible()
     for width in WIDTHS:
