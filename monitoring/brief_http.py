@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
-from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from threading import Timer
+from typing import Any
+from urllib.parse import urlsplit
+from urllib.request import HTTPHandler, HTTPRedirectHandler, HTTPSHandler, Request, build_opener
 
 
 class BriefConnection(HTTPConnection):
@@ -28,3 +31,35 @@ def _end(connection: socket.socket) -> None:
     """Wakes up a thread that is reading from the connection."""
     with suppress(OSError):
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
+
+
+class _NoRedirect(HTTPRedirectHandler):
+    """Fails on a redirect, which would turn the POST into a GET without a body."""
+
+    def redirect_request(self, *_: Any) -> None:
+        return None
+
+
+class _Plain(HTTPHandler):
+    def http_open(self, request: Request) -> Any:
+        return self.do_open(BriefConnection, request)
+
+
+class _Secure(HTTPSHandler):
+    def https_open(self, request: Request) -> Any:
+        return self.do_open(BriefSecureConnection, request, context=self._context)
+
+
+_opener = build_opener(_NoRedirect, _Plain, _Secure)
+
+
+def post_json(url: str, body: bytes, seconds: float, headers: dict[str, str]) -> None:
+    """Raises OSError unless the receiver answers 2xx in time. The message omits the URL's path and query, which may
+    contain a secret."""
+    request = Request(url, body, {"Content-Type": "application/json", "User-Agent": "txstore", **headers})
+    try:
+        with _opener.open(request, timeout=seconds):
+            return
+    except (OSError, HTTPException) as error:  # a status of 300 or more is an OSError, too
+        parts = urlsplit(url)
+        raise OSError(f"{parts.scheme}://{parts.netloc} did not take it: {error}") from error

@@ -24,6 +24,7 @@ FLOORS = {
     "nodes.tokens": 0,
     "nodes.workload": 0,
     "nodes.json_values": 0,
+    "nodes.feed": 0,
     "nodes.metrics": 0,
     "nodes.core": 1,
     "nodes.sql": 1,

@@ -41,6 +41,7 @@ INSTALLED_APPS = [
     "django_celery_beat",
     "monitoring",
     "txstore.databases",
+    "txstore.feeds",
     "txstore.apps.ServerConfig",
 ]
 

@@ -10,6 +10,7 @@ from txstore.accounts import logins
 from txstore.api import errors
 from txstore.api.endpoints import (
     alerts,
+    changes,
     cluster,
     fates,
     health,
@@ -60,6 +61,7 @@ urlpatterns = [
     path("api/v1/transactions/<str:id>/savepoints/<str:name>/rollback", open_transactions.RollbackToView.as_view()),
     path("api/v1/queries", rows.QueriesView.as_view()),
     path("api/v1/rows/<path:name>", rows.RowsView.as_view()),
+    path("api/v1/changes/<path:name>", changes.ChangesView.as_view()),
     path("api/v1/locks", locks.LocksView.as_view()),
     path("api/v1/locks/<str:id>", locks.LeaseView.as_view()),
     path("api/v1/locks/<str:id>/renew", locks.RenewView.as_view()),

@@ -10,11 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from http.client import HTTPException
 from itertools import takewhile
 from typing import Any
-from urllib.parse import urlsplit
-from urllib.request import HTTPHandler, HTTPRedirectHandler, HTTPSHandler, Request, build_opener
 
 import msgspec
 from django.conf import settings
@@ -23,7 +20,7 @@ from django.utils import timezone
 from monitoring.alerts.catalog import links
 from monitoring.alerts.models import FIRING, Alert
 from monitoring.alerts.muting import Muting
-from monitoring.brief_http import BriefConnection, BriefSecureConnection
+from monitoring.brief_http import post_json
 from monitoring.checks.rules import ADVICE
 from monitoring.checks.verdicts import is_bad
 from monitoring.models import Flip
@@ -89,33 +86,9 @@ def message(flip: Flip) -> dict[str, Any]:
     }
 
 
-class _NoRedirect(HTTPRedirectHandler):
-    """Fails on a redirect, which would turn the POST into a GET without a body."""
-
-    def redirect_request(self, *_: Any) -> None:
-        return None
-
-
-class _Plain(HTTPHandler):
-    def http_open(self, request: Request) -> Any:
-        return self.do_open(BriefConnection, request)
-
-
-class _Secure(HTTPSHandler):
-    def https_open(self, request: Request) -> Any:
-        return self.do_open(BriefSecureConnection, request, context=self._context)
-
-
-_opener = build_opener(_NoRedirect, _Plain, _Secure)
-
-
 def post(url: str, body: object) -> None:
-    """Raises NotTold unless the receiver answers 2xx within PATIENCE_S. The message omits the URL's path and query,
-    which may contain a secret."""
-    request = Request(url, msgspec.json.encode(body), {"Content-Type": "application/json", "User-Agent": "txstore"})
+    """Raises NotTold unless the receiver answers 2xx within PATIENCE_S."""
     try:
-        with _opener.open(request, timeout=PATIENCE_S):
-            return
-    except (OSError, HTTPException) as error:  # a status of 300 or more is an OSError, too
-        parts = urlsplit(url)
-        raise NotTold(f"{parts.scheme}://{parts.netloc} did not take it: {error}") from error
+        post_json(url, msgspec.json.encode(body), PATIENCE_S, {})
+    except OSError as error:
+        raise NotTold(str(error)) from error

@@ -3,7 +3,7 @@
 `nodes.client.aio.Cluster` is this class, and `nodes.client.Cluster` wraps each method as a blocking one. Every call
 returns within its timeout or raises an error of `nodes.errors`, whose `info.outcome` says whether it happened. The work
 is done in `submission` (one-shot requests), `session` (interactive transactions), `questions` and `pool`. The
-calls for many rows are in `bulk`, and those for named locks in `locks`.
+calls for many rows are in `bulk`, those for changes in `feeds`, and those for named locks in `locks`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from nodes.client.arguments import Age, Past
 from nodes.client.asker import Asker
 from nodes.client.bulk.calls import BulkCalls
 from nodes.client.exchange import Answer
+from nodes.client.feeds import FeedCalls
 from nodes.client.locks.calls import LockCalls
 from nodes.client.locks.table import Fence, fenced
 from nodes.client.pool import Limits, Pool
@@ -60,7 +61,7 @@ TABLES_PER_PAGE = 500
 T = TypeVar("T")
 
 
-class Calls(BulkCalls, LockCalls):
+class Calls(BulkCalls, FeedCalls, LockCalls):
     """Talks to one cluster. `timeout` is the default for each call, in seconds."""
 
     _surroundings: type[Surroundings]  # the default, which the blocking and the asyncio subclass each set

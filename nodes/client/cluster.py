@@ -14,6 +14,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from nodes.client.arguments import Past
 from nodes.client.calls import Calls
+from nodes.client.feeds import Follower
 from nodes.client.locks.blocking import Lock
 from nodes.client.locks.renewed import Renewed
 from nodes.client.locks.table import Claim, Fence
@@ -22,6 +23,7 @@ from nodes.client.statements import Params
 from nodes.client.surroundings import Surroundings
 from nodes.client.threads import Threads, run
 from nodes.client.transaction import Transaction
+from nodes.feed import PAGE_CHANGES, Changes
 from nodes.requests import PAGE_ROWS, Value
 
 P = ParamSpec("P")
@@ -123,6 +125,14 @@ class Cluster:
             page = self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of)
             yield from page
 
+    def follow(
+        self, table: str, after: Past = "", limit: int = PAGE_CHANGES, timeout: float | None = None
+    ) -> Iterator[Changes]:
+        """See `FeedCalls.follow`."""
+        follower = Follower(self._calls, self._calls._asker, table, after, limit, timeout)
+        while True:
+            yield run(follower.next())
+
     def watch_leader(self, name: str, timeout: float | None = None) -> Iterator[Claim | None]:
         """See `LockCalls.watch_leader`."""
         known = self.leader(name, timeout)
@@ -143,6 +153,7 @@ class Cluster:
     execute_many = _blocking(Calls.execute_many)
     query = _blocking(Calls.query)
     page = _blocking(Calls.page)
+    changes = _blocking(Calls.changes)
     load = _blocking(Calls.load)
     unload = _blocking(Calls.unload)
     fate = _blocking(Calls.fate)

@@ -18,6 +18,7 @@ from nodes.core.txn.session import Session
 from nodes.errors import BadRequest, StoreError, TooLarge, TooManyRequests, TransactionAborted, Unavailable, fault
 from nodes.gateway.attempts import HANDLERS, Attempts
 from nodes.gateway.catalog import Catalog
+from nodes.gateway.feeds import Feeds
 from nodes.gateway.inquiries import ANSWERS, Inquiries
 from nodes.gateway.one_shot import OneShot
 from nodes.gateway.questions import MAX_TIMEOUT_MS
@@ -54,6 +55,7 @@ class Gateway:
         self.reads = Reads(surroundings, self._number, lambda: attempts.heard, attempts.hear)
         self.sequences = Sequences(surroundings, attempts, self._deadlines)
         self.sessions = Sessions(self)
+        self.feeds = Feeds(self, catalog, self._deadlines)
         self._sweeper = Sweeper(self, catalog)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),

@@ -17,13 +17,14 @@ from typing import Any
 from nodes import ids
 from nodes.core.membership import Roster
 from nodes.core.roster import Order
-from nodes.core.txn.messages import CatalogIs, FateKnown, KeyKnown
+from nodes.core.txn.messages import CatalogIs, Changed, FateKnown, KeyKnown
 from nodes.errors import NotFound, StoreError, Unavailable
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.keyed import fate_of_key
 from nodes.gateway.ownership import PROGRAM, foreign, key_of
 from nodes.gateway.questions import (
     OUTCOMES,
+    ChangeQuestion,
     FateQuestion,
     FreshCatalog,
     GatewayQuestion,
@@ -40,7 +41,7 @@ from nodes.runtime.messages import GatewayTells, LedBy, RosterIs
 
 GATEWAY_TICKS = 20  # a connected gateway has this long to answer
 GATEWAY_SHARE = 0.25  # a fence spends at most this share of its time on the gateway, because it must reach the home
-ANSWERS = (FateKnown, KeyKnown, CatalogIs, LedBy, RosterIs, GatewayTells)
+ANSWERS = (FateKnown, KeyKnown, CatalogIs, LedBy, RosterIs, GatewayTells, Changed)
 
 
 class Inquiries:
@@ -156,6 +157,26 @@ class Inquiries:
         """Calls `then` when the catalog here has every DDL that was committed before this call, or with an error."""
         self._ask(FreshCatalog, (self._catalog.when,), deadline, lambda version, error: then(error))
 
+    def watch(self, table: int, ts: int, deadline: int, then: Callable[[], None]) -> Callable[[], None]:
+        """Calls `then` when some shard has a commit to the table above `ts`, or at the deadline. Returns the function
+        that ends the wait without that call."""
+        questions: list[Question] = []
+
+        def stop() -> None:
+            others = questions[:]
+            questions.clear()
+            for question in others:
+                question.end(None, None)
+
+        def ended(answer: Any, error: StoreError | None) -> None:
+            if questions:
+                stop()
+                then()
+
+        shards = [f"s{number}" for number in range(1, self._surroundings.shards + 1)]
+        questions.extend([self._ask(ChangeQuestion, (shard, table, ts), deadline, ended) for shard in shards])
+        return stop
+
     def transfer_leader(
         self, group: str, to: int, timeout_ms: int, then: Callable[[Leadership | StoreError], None]
     ) -> None:
@@ -180,14 +201,15 @@ class Inquiries:
 
         self._ask(RosterQuestion, (order,), self._deadline(timeout_ms), ended)
 
-    def _ask(self, kind: Callable[..., Question], about: tuple[Any, ...], deadline: int, then: Then) -> None:
+    def _ask(self, kind: Callable[..., Question], about: tuple[Any, ...], deadline: int, then: Then) -> Question:
         number = self._number()
 
         def ended(answer: Any, error: StoreError | None) -> None:
             self._open.pop(number, None)
             then(answer, error)
 
-        self._open[number] = kind(self._surroundings, number, *about, deadline, ended)
+        question = self._open[number] = kind(self._surroundings, number, *about, deadline, ended)
+        return question
 
     def _deadline(self, timeout_ms: int) -> int:
         return deadline_after(self._surroundings.now, timeout_ms)

@@ -50,7 +50,7 @@ from nodes.reports.trace import Record
 from nodes.requests import ABORTED, COMMITTED, IN_PAGES, UNDECIDED, Reply, Request, Result, Results
 from nodes.runtime.messages import CHANGED_NOTHING
 from nodes.sql.bound import Bound
-from nodes.sql.prepare import refuse_locks_on_leases
+from nodes.sql.prepare import refuse_locks_on_own_tables
 from nodes.sql.schema import Fragment
 from nodes.sql.text import DDL
 from nodes.workload import CANARY_TABLE, MAKE_CANARY
@@ -154,7 +154,7 @@ class OneShot:
             words = "reads the past: every statement must be a SELECT, without read_only false and without a key"
             raise BadRequest(f"{which} {words}", sqlstate="25006")
         if needs_locks:
-            refuse_locks_on_leases(self.bounds, self.user)
+            refuse_locks_on_own_tables(self.bounds, self.user)
         return needs_locks
 
     # -- reading
@@ -237,7 +237,7 @@ class OneShot:
         return await self._attempt({}, work)
 
     def _on_planned(self, txn: bytes, bounds: list[Bound]) -> None:
-        refuse_locks_on_leases(bounds, self.user)
+        refuse_locks_on_own_tables(bounds, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
             self.bounds = self._gateway.statistics.current[txn] = bounds
 

@@ -22,7 +22,7 @@ from nodes.reports import activity
 from nodes.reports.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results, Statement
 from nodes.sql.bound import Bound
-from nodes.sql.prepare import refuse_locks_on_leases
+from nodes.sql.prepare import refuse_locks_on_own_tables
 from nodes.sql.schema import CATALOG_TABLE
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
 
@@ -123,7 +123,7 @@ class OpenTransaction:
 
     def _on_planned(self, bounds: list[Bound]) -> None:
         _refuse_catalog_locks(bounds)
-        refuse_locks_on_leases(bounds, self.user)
+        refuse_locks_on_own_tables(bounds, self.user)
         self._sessions.gateway.statistics.current[self.txn] = bounds
 
     def _on_ran(self, begun_us: int, results: Results | StoreError) -> None:

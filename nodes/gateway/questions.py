@@ -10,7 +10,7 @@ from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.roster import Order
-from nodes.core.txn.messages import AskCatalog, AskFate, AskKey, CatalogIs, FateKnown, KeyKnown
+from nodes.core.txn.messages import AskCatalog, AskFate, AskKey, CatalogIs, Changed, FateKnown, KeyKnown, Watch
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
 from nodes.gateway.surroundings import Surroundings
 from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Fate, Leadership
@@ -106,6 +106,20 @@ class FreshCatalog(Question):
         if not self._is_answered:
             self._is_answered = True
             self._when(message.version, lambda: self.end(message.version, None))
+
+
+class ChangeQuestion(Question):
+    """Ends when the shard has a commit to the table above `ts`."""
+
+    answered_by = Changed
+
+    def __init__(
+        self, surroundings: Surroundings, number: int, shard: str, table: int, ts: int, deadline: int, then: Then
+    ) -> None:
+        super().__init__(surroundings, shard, Watch(number, surroundings.node, table, ts), deadline, then)
+
+    def on_answer(self, message: Changed) -> None:
+        self.end(message, None)
 
 
 class LeaderQuestion(Question):

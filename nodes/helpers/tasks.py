@@ -17,6 +17,7 @@ from nodes.mirror import conversion, definitions, evaluation
 from nodes.mirror.work import PlanStatements, WarmUp
 from nodes.requests import Result
 from nodes.sql.bound import Bound
+from nodes.sql.feed import MergeChanges
 from nodes.sql.gather.constraints import Check
 from nodes.sql.gather.pages import NextRows
 from nodes.sql.gather.steps import Again, Compute, Cut, Follow, Locate
@@ -76,6 +77,7 @@ class Task(msgspec.Struct, array_like=True, tag="task"):
     work: (
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | Locate | Follow | Again | Cut
         | Compute | NextRows | Check | evaluation.Evaluate | definitions.PlanChange | conversion.Convert | WarmUp
+        | MergeChanges
     )  # fmt: skip
 
 

@@ -26,6 +26,7 @@ from nodes.wire.ages import Ages
 from nodes.wire.credentials import CLIENT, OPERATOR, Secrets
 from nodes.wire.protocol import (
     COMMIT,
+    AskChanges,
     AskCommits,
     AskDefinitions,
     AskFate,
@@ -39,6 +40,7 @@ from nodes.wire.protocol import (
     Call,
     Cancel,
     ChangeNodes,
+    ChangesAre,
     CommitsAre,
     DefinitionsAre,
     Done,
@@ -146,6 +148,8 @@ class Clients:
             _send(connection, Failed(message.number, not_founded().info))
         elif isinstance(message, AskTables | AskDefinitions):
             self._on_ask_schema(gateway, connection, message)
+        elif isinstance(message, AskChanges):
+            self._on_ask_changes(gateway, connection, message)
         elif isinstance(message, AskShards):
             _send(connection, ShardsAre(message.number, listing.shards(gateway.surroundings)))
         elif isinstance(message, TransferLeader):
@@ -203,6 +207,13 @@ class Clients:
         working[message.number] = lambda: None
         stop = gateway.submit(message.request, message.user, message.named, age, named, then)
         if message.number in working:  # it is not over yet
+            working[message.number] = stop
+
+    def _on_ask_changes(self, gateway: Gateway, connection: Connection, message: AskChanges) -> None:
+        working = self._working.setdefault(connection, {})
+        working[message.number] = lambda: None
+        stop = gateway.feeds.ask(message, self._sender(connection, message.number, ChangesAre))
+        if message.number in working:
             working[message.number] = stop
 
     def _done(self, number: int, reply: Reply) -> Done:

@@ -66,7 +66,7 @@ class Bound(msgspec.Struct, array_like=True):
     as_text: bool = False
     is_qualified: bool = False
     description: Description | None = None  # the statement is only described
-    reads_leases: bool = False  # it is a user's own statement, and reads the table of named locks
+    never_locked: str = ""  # it is a user's own statement, and reads this table, which users must not lock
 
     @property
     def is_direct(self) -> bool:

@@ -18,7 +18,8 @@ from nodes.sql.text import DDL, style_of
 KEPT = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
 contents. Everybody may read them."""
-LEASES = "txstore_locks"
+NEVER_LOCKED = frozenset(("txstore_locks", "txstore_notifications", "txstore_feeds"))
+"""A user's lock on one of these tables would end all leases, or stop all notifications or subscriptions."""
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
@@ -121,8 +122,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         if name.startswith(KEPT) and not statement.of_program:
             bound.kept = name
     for name, _, _ in binder.plan.entries:
-        if name == LEASES and not statement.of_program:
-            bound.reads_leases = True
+        if name in NEVER_LOCKED and not statement.of_program:
+            bound.never_locked = name
     return bound
 
 
@@ -137,9 +138,9 @@ def permit(kept: str, user: int) -> None:
         raise BadRequest(f"permission denied for table {kept}", sqlstate="42501")
 
 
-def refuse_locks_on_leases(bounds: list[Bound], user: int) -> None:
-    """Serves statements that take locks. A user's lock on that table would keep all leases from being renewed."""
+def refuse_locks_on_own_tables(bounds: list[Bound], user: int) -> None:
+    """Call it for statements that take locks. Raises NotSupported if a user's statement reads one of NEVER_LOCKED."""
     for number, bound in enumerate(bounds):
-        if user and bound.reads_leases:
-            words = f"a read of {LEASES} that takes locks, because it would end all leases"
+        if user and bound.never_locked:
+            words = f"a read of {bound.never_locked} that takes locks, because it would stop everybody else"
             raise NotSupported(f"{words}: ask in a read-only transaction", statement=number)

@@ -265,6 +265,19 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     limit: int = -1
 
 
+class Since(msgspec.Struct, array_like=True, frozen=True):
+    """Asks a shard for the changes of a table that were committed after `ts`, except for those of the commit `ts + 1`
+    up to `key`. Names are the engine's. It stops after `limit` changes, or when it has `most_bytes`."""
+
+    ts: int
+    key: list[Any]
+    table: str
+    keys: list[str]
+    columns: list[str]
+    limit: int
+    most_bytes: int
+
+
 class Fragment(msgspec.Struct, array_like=True):
     """A fragment is the part of a bound statement that one shard runs."""
 
@@ -283,6 +296,7 @@ class Fragment(msgspec.Struct, array_like=True):
     condition: tuple[int, int] = (0, 0)  # the start and end of the WHERE clause in `sql`, if it has one
     also: tuple[tuple[int, int], ...] = ()  # like `tables`, for other entries that the plan relies on
     is_narrow: bool = False  # it reads a key prefix, which usually has few rows
+    since: Since | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
 
 
 class Image(msgspec.Struct, array_like=True, gc=False):

@@ -24,12 +24,13 @@ from nodes.core.digests import Digest, TablePart
 from nodes.core.engine import Evaluation, Marks, Spilled
 from nodes.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 from nodes.sql.patience import TakesLong
-from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef
+from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, Since, TableDef
 from nodes.storage import sqlite_empty, sqlite_spills, sqlite_tables
 from nodes.storage.images import Change, net_images
 from nodes.storage.sqlite_connection import SqliteConnection, open_file
 from nodes.storage.sqlite_digest import digest_at
 from nodes.storage.sqlite_errors import BROKEN, FAULTS, describe, failure
+from nodes.storage.sqlite_feed import FeedReader
 from nodes.storage.sqlite_install import install, stage
 from nodes.storage.sqlite_sandbox import NOTHING
 from nodes.storage.sqlite_store import SqliteStore
@@ -342,6 +343,8 @@ def read_at(
         connection.execute("BEGIN")
         # The horizon is read in the same local transaction as the rows, so pruning cannot come between them.
         ((horizon,),) = connection.execute(READS_SCHEMA)
+        if fragment.since is not None:
+            return _changes_at(connection, fragment, fragment.since, ts, horizon, budget_ms)
         if fragment.tables and ts < horizon:
             words = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
             raise SnapshotTooOld(words, statement=fragment.statement)
@@ -354,6 +357,19 @@ def read_at(
     finally:
         if connection.db.in_transaction:
             connection.execute("COMMIT")
+
+
+def _changes_at(
+    connection: SqliteConnection, fragment: Fragment, since: Since, ts: int, horizon: int, budget_ms: float
+) -> ShardRows:
+    """Returns one row, which has the result of `FeedReader.read`."""
+    if since.ts < horizon:
+        words = f"the position {since.ts} is too old, because history is kept from {horizon} on"
+        raise SnapshotTooOld(f"{words}: read the whole table again, and follow it from that snapshot")
+    if sqlite_empty.holder_of(fragment, connection) is not connection:
+        return ShardRows([[[], 0]], 1)
+    with connection.patience.lasting(budget_ms):
+        return ShardRows([list(FeedReader(connection, fragment.tables[0][0], since).read(ts))], 1)
 
 
 def check_counts(fragment: Fragment, count: int, changes: Sequence[Change]) -> None:

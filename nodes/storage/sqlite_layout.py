@@ -22,6 +22,7 @@ from nodes.sql.types import FLOATS, STORED_AS_INTEGERS
 from nodes.sql.values.functions import TRUSTED
 
 RANGE, BOOL, REAL, CHECK = "range", "bool", "real", "check"
+COMMITTED = "_ts <> 0"  # only queries with this condition use the index of `_ts`, and no evaluation writes to it
 SMALL_BYTES, SMALL_KEPT, LARGE_KEPT = 4 << 10, 10_000, 50  # a layout takes a few times the bytes of its definition
 
 # A DOUBLE column has the type ANY, because NaN is stored as text (nodes/sql/doubles.py).
@@ -32,8 +33,8 @@ class Layout:
     """Describes one table in SQLite. `constraints` maps a physical constraint name to (kind, the user's name). `key_of`
     extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`."""
 
-    __slots__ = ("archive", "clear", "constraints", "create", "create_ends", "create_history", "find", "insert",
-                 "key_of", "prune", "remove", "replace", "restore", "stage", "stored_key_of", "table",
+    __slots__ = ("archive", "clear", "constraints", "create", "create_begins", "create_ends", "create_history", "find",
+                 "insert", "key_of", "prune", "remove", "replace", "restore", "stage", "stored_key_of", "table",
                  "unarchive")  # fmt: skip
 
     def __init__(self, table: TableDef) -> None:
@@ -44,6 +45,8 @@ class Layout:
         self.create, self.create_history = self._current_ddl(), self._history_ddl()
         history, ends = quote(f"{table.physical}__history"), quote(f"{table.physical}__ends")
         self.create_ends = f"CREATE INDEX {ends} ON {history} (_end)"
+        begins = quote(f"{table.physical}__begins")
+        self.create_begins = f"CREATE INDEX {begins} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
         self._build_statements()
 
     def _build_statements(self) -> None:

@@ -52,6 +52,12 @@ def seen_at(connection: SqliteConnection, table: int, ts: int) -> int:
     return found[0][0] - 1 if found else ts
 
 
+def hidden_between(connection: SqliteConnection, table: int, after: int, until: int) -> list[tuple[int, int]]:
+    """Returns the table's intervals that end after one timestamp and begin by another, in order. See `seen_at`."""
+    sql = "SELECT begin, end FROM engine_hidden WHERE table_id = ? AND end > ? AND begin <= ? ORDER BY begin"
+    return list(connection.execute(sql, (table, after, until))) if _has_tables(connection) else []
+
+
 def spilled(connection: SqliteConnection) -> dict[bytes, Spilled]:
     found: dict[bytes, Spilled] = {}
     for txn, table, count in connection.read(_OPEN_TABLES, (OPEN,)) if _has_tables(connection) else ():

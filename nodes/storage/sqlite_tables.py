@@ -22,7 +22,18 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.errors import BadRequest, ConstraintViolation, ReplicaStopped, SnapshotTooOld
-from nodes.sql.schema import CATALOG_TABLE, AddColumns, Change, CreateTable, Ddl, Fragment, Image, TableDef, as_change
+from nodes.sql.schema import (
+    CATALOG_TABLE,
+    TABLE,
+    AddColumns,
+    Change,
+    CreateTable,
+    Ddl,
+    Fragment,
+    Image,
+    TableDef,
+    as_change,
+)
 from nodes.storage import sqlite_empty
 from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_layout import Layout, layout_of
@@ -170,6 +181,8 @@ class SqliteTables:
             known = self._tables[table]
             for sql in (known.layout.create, known.layout.create_history, known.layout.create_ends):
                 self._connection.execute(sql)
+            if known.layout.table.kind == TABLE:  # the others have no change feed
+                self._connection.execute(known.layout.create_begins)
             self._connection.execute("UPDATE engine_tables SET laid_out = 1 WHERE id = ?", (table,))
             self._change(table, known._replace(is_laid_out=True))
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from nodes.errors import ErrorInfo
+from nodes.feed import Changes
 from nodes.metrics.samples import Sample
 from nodes.requests import (
     Begun,
@@ -237,6 +238,23 @@ class DefinitionsAre(msgspec.Struct, array_like=True, tag=39):
     definitions: list[Definition]
 
 
+class AskChanges(Asked, array_like=True, tag=202):
+    """Asks for a page of a table's changes (nodes/client/feeds.py). The answer is ChangesAre or Failed."""
+
+    number: int
+    table: str
+    after: str
+    until: str
+    limit: int
+    wait_ms: int
+    timeout_ms: int
+
+
+class ChangesAre(msgspec.Struct, array_like=True, tag=203):
+    number: int
+    page: Changes
+
+
 class AskShards(Asked, array_like=True, tag=32):
     """Asks for all shards, in the order of their numbers. The answer is ShardsAre or Failed."""
 
@@ -312,8 +330,9 @@ WorkloadQuestion = AskRunning | AskStatistics | AskSizes | Cancel
 FromClient = (
     Call | Begin | Within | AskFate | AskStatus | AskTransactions | AskTrace | AskTables | AskShards | TransferLeader
     | ChangeNodes | KeepNotes | AskCommits | AskMetrics | WorkloadQuestion | SearchTransactions | AskDefinitions
+    | AskChanges
 )  # fmt: skip
 ToClient = (
     Named | Done | Opened | Ran | Failed | FateIs | StatusIs | TransactionsAre | TraceIs | TablesAre | ShardsAre
-    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre | WorkloadIs | DefinitionsAre
+    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre | WorkloadIs | DefinitionsAre | ChangesAre
 )  # fmt: skip

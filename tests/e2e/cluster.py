@@ -263,10 +263,10 @@ class LocalCluster:
     def endpoints(self) -> str:
         return ",".join(self.addresses.values())
 
-    def client(self, *nodes: int) -> Cluster:
+    def client(self, *nodes: int, timeout: float = 10.0) -> Cluster:
         """Connects to the given nodes, or to all."""
         chosen = [self.addresses[node] for node in nodes] if nodes else list(self.addresses.values())
-        return Cluster.connect(",".join(chosen), secret=self.secret)
+        return Cluster.connect(",".join(chosen), secret=self.secret, timeout=timeout)
 
     def operator(self, *nodes: int) -> Cluster:
         """Connects like `client`, with the operator credential."""

@@ -117,9 +117,9 @@ def test_a_lease_ends_without_a_successor_and_belongs_to_its_user(cluster: Clust
         bob.renew_lease(lease, 1)
     with pytest.raises(BadRequest, match="permission denied"):
         bob.execute(BREAK, ["owned"])
-    with pytest.raises(NotSupported, match="would end all leases"):
+    with pytest.raises(NotSupported, match="would stop everybody else"):
         bob.run(lambda txn: txn.query("SELECT * FROM txstore_locks"))
-    with pytest.raises(NotSupported, match="would end all leases"):
+    with pytest.raises(NotSupported, match="would stop everybody else"):
         bob.execute(f"{ADD} + (SELECT count(*) FROM txstore_locks)")
     with pytest.raises(Forbidden):
         bob.take_lease("txstore.beat", 1)

@@ -6,48 +6,28 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Generator
-from typing import Any
 
 import pytest
 
 from nodes.client.locks import table
 from nodes.errors import ExpectationFailed
 from nodes.requests import Reply, Request, Statement
-from tests.sim.faults import FAULTS_FOR, Faults
-from tests.sim.operations import Operation
+from tests.sim.actors import TIMEOUT_MS, Life, Stage
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
 
-CONTENDERS, TTL_S, TIMEOUT_MS = 3, 0.4, 1_500
+CONTENDERS, TTL_S = 3, 0.4
 WRITES = "CREATE TABLE writes (id BIGINT PRIMARY KEY)"
 
-Life = Generator[Request | int, Any, None]
-"""Yields a transaction and gets its answer, or yields a time to sleep."""
 
-
-class Contest:
+class Contest(Stage):
     """`grants` maps each token to whether its lease is shared. `writes` has each commit's timestamp and token."""
 
     def __init__(self, seed: int, profile: str) -> None:
-        self.simulation, self.rng = Simulation(seed, profile), random.Random(seed)
+        super().__init__(Simulation(seed, profile))
         self.grants: dict[int, bool] = {}
         self.writes: list[tuple[int, int]] = []
         self.refused = 0
-
-    def run(self) -> None:
-        simulation, cluster = self.simulation, self.simulation.cluster
-        try:
-            for sql in (table.CREATE, WRITES):
-                simulation._until_committed([("schema", [sql])])
-            faults = Faults(cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
-            for _ in range(CONTENDERS):
-                self._step(self._contend(), None)
-            cluster.run(FAULTS_FOR)
-            faults.stop()
-            cluster.run(5 * SECOND)
-        finally:
-            cluster.close()
 
     def stale_writes(self) -> list[tuple[int, int]]:
         return [
@@ -56,7 +36,7 @@ class Contest:
             if any(token < later < ts and not (shared and self.grants[token]) for later, shared in self.grants.items())
         ]
 
-    def _contend(self) -> Life:
+    def contend(self) -> Life:
         rng = self.rng
         while True:
             yield rng.randint(0, 300 * MS)
@@ -80,30 +60,11 @@ class Contest:
         if rng.random() < 0.7:
             yield Request(table.release(lease, 0), TIMEOUT_MS)
 
-    def _step(self, life: Life, answer: Any) -> None:
-        """Continues a life. It gets None if its node is silent."""
-        cluster, wanted, pending = self.simulation.cluster, life.send(answer), [life]
-
-        def go_on(answer: Any = None) -> None:
-            if pending:
-                self._step(pending.pop(), answer)
-
-        cluster.timeline.at(wanted if isinstance(wanted, int) else 2 * TIMEOUT_MS * MS, go_on)
-        node = cluster.nodes[self.rng.choice(cluster.here())].life
-        if isinstance(wanted, Request) and node is not None:
-            self.simulation.watch.of_statements[id(wanted.statements)] = Operation(0, [], 0, False, False, TIMEOUT_MS)
-
-            def submit() -> None:
-                node.driver.gateway.submit(wanted, 0, False, b"", lambda name: None, go_on)
-                node.driver.wake()
-
-            node.do(submit)
-
 
 def contest(profile: str) -> Contest:
     print("seed", seed := random.getrandbits(31))
     found = Contest(seed, profile)
-    found.run()
+    found.play((table.CREATE, WRITES), [found.contend() for _ in range(CONTENDERS)])
     return found
 
 

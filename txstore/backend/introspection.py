@@ -14,7 +14,7 @@ FROM pg_attribute WHERE attrelid = %s::text::regclass AND attnum > 0 AND NOT att
 
 
 class DatabaseIntrospection(introspection.DatabaseIntrospection):
-    ignored_tables = ["txstore_tables"]
+    ignored_tables = ["txstore_feeds", "txstore_locks", "txstore_notifications", "txstore_tables"]
 
     def get_table_description(self, cursor: Any, table_name: str) -> list[introspection.FieldInfo]:
         fields = super().get_table_description(cursor, table_name)

@@ -10,8 +10,15 @@ from nodes.requests import Definition
 from nodes.tokens import statements_of
 
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
-# These tables belong to the running cluster: its health checks, its locks, and its decisions for other databases.
-_OWN = ("txstore_canary", "txstore_decisions", "txstore_locks", "txstore_selfcheck_")
+# These tables belong to the running cluster: its health checks, its locks, its feeds, and its decisions.
+_OWN = (
+    "txstore_canary",
+    "txstore_decisions",
+    "txstore_feeds",
+    "txstore_locks",
+    "txstore_notifications",
+    "txstore_selfcheck_",
+)
 MOST_STATEMENTS = 500  # in one request; a wide table may have more comments
 
 Requests = list[list[str]]

@@ -22,10 +22,12 @@ class Closed(Exception):
 
 
 class Channel(asyncio.Protocol):
-    """Calls `on_opened` with itself, and later `on_closed`. Reading and flushing raise Closed."""
+    """Calls `on_opened` with itself, `on_drained` whenever it has room again, and `on_closed` at the end. Reading and
+    flushing raise Closed."""
 
     def __init__(self, on_opened: Callable[[Channel], None]) -> None:
         self.on_closed: Callable[[], None] = lambda: None
+        self.on_drained: Callable[[], None] = lambda: None
         self.is_closed = self.is_encrypted = False
         self.address = ""
         self._on_opened = on_opened
@@ -88,6 +90,15 @@ class Channel(asyncio.Protocol):
         self._unsent.append(message)
         self._unsent_bytes += len(message)
 
+    @property
+    def has_room(self) -> bool:
+        return not self._is_full and not self._transport.is_closing()
+
+    def send_now(self, message: bytes) -> None:
+        """Sends a message that the client has not asked for. Check `has_room` first."""
+        self.send(message)
+        self._write()
+
     async def take_turns(self) -> None:
         """Flushes if much is unsent, and lets the other connections run if this one has had its turn."""
         if self._unsent_bytes > WRITE_AT_BYTES:
@@ -109,7 +120,7 @@ class Channel(asyncio.Protocol):
 
     def close(self) -> None:
         """Sends what the kernel takes at once, and drops the rest."""
-        if not self.is_closed:
+        if not self.is_closed and not self._transport.is_closing():
             self._write()
             self._transport.abort()
 
@@ -149,6 +160,7 @@ class Channel(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_full = False
         self._wake()
+        self.on_drained()
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():

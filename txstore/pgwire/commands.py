@@ -27,12 +27,13 @@ _DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
 _OWN = frozenset((
     "abort", "analyze", "begin", "close", "commit", "copy", "deallocate", "declare", "discard", "end", "execute",
     "fetch", "lock", "move", "prepare", "release", "reset", "rollback", "savepoint", "set", "show", "start",
-    "unlisten", "vacuum",
+    "listen", "notify", "unlisten", "vacuum",
 ))  # fmt: skip
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
-    "session_user", "current_database", *ADVISORY,
+    "session_user", "current_database", "pg_notify", "pg_listening_channels", *ADVISORY,
 ))  # fmt: skip
+CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
 _PARAMETER = re.compile(r"\$[0-9]{1,9}")
 _ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}

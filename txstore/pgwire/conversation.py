@@ -40,6 +40,7 @@ class Conversation:
         await self._ready()
         while (message := await self._session.message())[0] != TERMINATE:
             kind, body = message
+            self._session.notifications.set_idle(False)
             if kind not in _HANDLERS:
                 raise Fatal(f"invalid frontend message type {kind[0]}")
             if self._is_skipping and kind != SYNC:
@@ -76,6 +77,7 @@ class Conversation:
         for name, value in self._session.settings.news():
             self._channel.send(messages.framed(b"S", messages.strings(name, value)))
         block = self._session.transactions.block
+        self._session.notifications.set_idle(block is None)
         self._channel.send(messages.framed(b"Z", b"I" if block is None else b"E" if block.is_failed else b"T"))
         await self._channel.flush()
 

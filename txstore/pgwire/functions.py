@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from nodes.errors import BadRequest
+from nodes.errors import BadRequest, NotSupported
 from nodes.requests import Column, Result
-from txstore.pgwire.commands import OWN, Command, Words
+from txstore.pgwire.commands import CONSTANT, OWN, Command, Words
+from txstore.pgwire.notifications import NOTIFY
 from txstore.pgwire.rows import Rows
 from txstore.pgwire.startup import DATABASE
 from txstore.pgwire.transactions import Params
@@ -20,6 +21,7 @@ _FUNCTIONS = {
     "current_setting": ((1, 2), "TEXT"), "set_config": ((3,), "TEXT"), "txstore.fate": ((1,), "TEXT"),
     "txstore.fence": ((1,), "TEXT"), "pg_backend_pid": ((0,), "INT"), "pg_advisory_unlock_all": ((0,), "VOID"),
     "current_user": ((0,), "NAME"), "session_user": ((0,), "NAME"), "current_database": ((0,), "NAME"),
+    "pg_notify": ((2,), "VOID"), "pg_listening_channels": ((0,), "TEXT"),
 }  # fmt: skip
 _PG_DUMP = "from pg_settings where name = 'restrict_nonsystem_relation_kind'"  # it sets that, if it exists
 
@@ -36,6 +38,8 @@ def calls_in(command: Command, params: Params) -> list[Call]:
         with suppress(BadRequest):
             words = Words(command, params)
             words.expect("select")
+            if words.take("* from pg_listening_channels"):
+                words.at -= 1
             calls = [_call(words)]
             while words.take(","):
                 calls.append(_call(words))
@@ -54,6 +58,8 @@ def _call(words: Words) -> Call:
         while not words.take(")"):
             if arguments:
                 words.expect(",")
+            if name == "pg_notify" and not CONSTANT.match(words.peek()):
+                raise words.wrong()  # notifications.py has the store compute it
             arguments.append(words.value())
             words.take(":: text", ":: varchar")
     counts, type = _FUNCTIONS.get(schema + name, ((), ""))
@@ -63,6 +69,11 @@ def _call(words: Words) -> Call:
 
 
 async def answer(session: Session, calls: list[Call]) -> Rows:
+    if any(each.function == "pg_listening_channels" for each in calls):
+        if len(calls) > 1:
+            raise NotSupported("pg_listening_channels beside other columns")
+        channels = [[each] for each in session.notifications.channels]
+        return Rows("SELECT", Result([calls[0].column], channels), is_counted=True)
     values = [await _value(session, each.function, each.arguments) for each in calls]
     return Rows("SELECT", Result([each.column for each in calls], [values]), is_counted=True)
 
@@ -79,6 +90,9 @@ async def _value(session: Session, function: str, arguments: list[str | None]) -
         case "txstore.fence", [str(id)]:
             session.transactions.require_writer()
             return (await session.transactions.client().fence(id)).state
+        case "pg_notify", [channel, payload]:
+            await session.notifications.order(NOTIFY, channel or "", payload or "")
+            return ""
         case "pg_advisory_unlock_all", []:
             await session.transactions.locks.release(of_transaction=False)
             return ""

@@ -79,6 +79,10 @@ def notice(severity: str, sqlstate: str, message: str) -> bytes:
     return error({"S": severity, "V": severity, "C": sqlstate, "M": message}, b"N")
 
 
+def notification(sender: int, channel: str, payload: str) -> bytes:
+    return framed(b"A", sender.to_bytes(4, "big") + strings(channel, payload))
+
+
 def parameters(oids: Sequence[int]) -> bytes:
     return framed(b"t", struct.pack(f">H{len(oids)}I", len(oids), *oids))
 

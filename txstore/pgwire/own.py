@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable
 
 from nodes.errors import NotSupported
 from nodes.requests import Column
 from txstore.pgwire import commands, copying, types
 from txstore.pgwire import settings as names
-from txstore.pgwire.commands import DDL, ENDS, OWN, Command, Words
+from txstore.pgwire.commands import CONSTANT, DDL, ENDS, OWN, Command, Words
 from txstore.pgwire.errors import refusal
+from txstore.pgwire.notifications import NAME_BYTES, NOTIFY, UNLISTEN
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.rows import Rows
 from txstore.pgwire.session import Session
 
 MOST_FETCHED_ROWS = 2**31
 
-_CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
 _LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 _PHRASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
@@ -166,12 +165,25 @@ async def _discard(session: Session, words: Words, _: Portal) -> Rows:
         session.statements.clear()
         session.portals.clear()
         await session.transactions.locks.release(of_transaction=False)
+        await session.notifications.order(UNLISTEN, "")
     return Rows(f"DISCARD {what.upper()}")
 
 
 async def _nothing(session: Session, words: Words, _: Portal) -> Rows:
-    """The store needs no maintenance, and nobody listens."""
+    """The store needs no maintenance."""
     return Rows(words.command.tag)
+
+
+async def _notification(session: Session, words: Words, _: Portal) -> Rows:
+    verb, payload = words.command.tag, ""
+    channel = "" if verb == UNLISTEN and words.take("*") else words.name().encode()[:NAME_BYTES].decode(errors="ignore")
+    if verb == NOTIFY and words.take(","):
+        if not words.peek().endswith("'"):
+            raise words.wrong()
+        payload = words.value() or ""
+    words.end()
+    await session.notifications.order(verb, channel, payload)
+    return Rows(verb)
 
 
 # -- prepared statements and cursors
@@ -199,7 +211,7 @@ async def _prepare(session: Session, words: Words, _: Portal) -> Rows:
 
 async def _execute(session: Session, words: Words, portal: Portal) -> Rows:
     statement, params = _executable(session, name := words.name()), list[str | None]()
-    while (words.take(",") if params else words.take("(")) and _CONSTANT.match(words.peek()):
+    while (words.take(",") if params else words.take("(")) and CONSTANT.match(words.peek()):
         params.append(words.value())
     if (params and not words.take(")")) or words.peek():
         raise NotSupported("an argument of EXECUTE that is not a plain constant")
@@ -281,7 +293,8 @@ _COMMANDS: dict[str, Callable[[Session, Words, Portal], Awaitable[Rows]]] = {
     **dict.fromkeys(("begin", "start"), _begin),
     **dict.fromkeys(ENDS, _end),
     **dict.fromkeys(("fetch", "move"), _fetch),
-    **dict.fromkeys(("analyze", "vacuum", "unlisten"), _nothing),
+    **dict.fromkeys(("analyze", "vacuum"), _nothing),
+    **dict.fromkeys(("listen", "unlisten", "notify"), _notification),
     "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
     "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
     "execute": _execute, "deallocate": _deallocate, "declare": _declare,

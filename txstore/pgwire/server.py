@@ -24,6 +24,7 @@ from txstore.pgwire import messages, startup, users
 from txstore.pgwire.channel import Channel, Closed
 from txstore.pgwire.conversation import Conversation
 from txstore.pgwire.errors import Fatal
+from txstore.pgwire.listening import Hub
 from txstore.pgwire.session import Session
 from txstore.pgwire.tls import Tls
 from txstore.pgwire.users import Account, User
@@ -48,6 +49,7 @@ class Server:
         self._addresses: list[str] = []
         self._cluster: Cluster | None = None
         self._is_upgraded = False
+        self._hub = Hub(lambda: self._client(0))
 
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT, and then rolls back the open transactions."""
@@ -143,7 +145,7 @@ class Server:
     async def _converse(self, channel: Channel, user: User, given: dict[str, str]) -> None:
         number = 1 + secrets.randbelow(2**31 - 1)
         key = number.to_bytes(4, "big") + secrets.token_bytes(4)
-        session = Session(user, number, channel, lambda: self._client(user.account.id))
+        session = Session(user, number, channel, lambda: self._client(user.account.id), self._hub)
         for name, value in given.items():
             try:
                 session.settings.start_with(name, value)

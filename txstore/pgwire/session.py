@@ -7,11 +7,12 @@ from collections.abc import Callable
 from nodes.client.aio import Cluster
 from nodes.errors import NotSupported, TooManyRequests
 from nodes.requests import Column, Result
-from txstore.pgwire import advisory, commands, functions, messages, types
+from txstore.pgwire import advisory, commands, functions, messages, notifications, types
 from txstore.pgwire import settings as names
 from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import DDL, Command
 from txstore.pgwire.errors import Fatal, refusal
+from txstore.pgwire.listening import Hub
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
@@ -27,18 +28,20 @@ LONG_BYTES = 20_000
 class Session:
     """`number` is what clients take for the id of a server process. The methods raise StoreError."""
 
-    def __init__(self, user: User, number: int, channel: Channel, client: Callable[[], Cluster]) -> None:
+    def __init__(self, user: User, number: int, channel: Channel, client: Callable[[], Cluster], hub: Hub) -> None:
         self.user, self.number, self.channel = user, number, channel
         self.settings = Settings(user.account.name)
         locks = advisory.Locks(user, client, self._on_lock_lost)
         self.transactions = Transactions(
             user, self.settings, client, locks, lambda *it: channel.send(messages.notice(*it))
         )
+        self.notifications = notifications.Notifications(user, number, channel, self.transactions, hub)
         self.statements, self.portals = Kept[Prepared](user), Kept[Portal](user)
         self._message_bytes = 0
 
     async def close(self) -> None:
         self._release_message()
+        self.notifications.stop()
         self.statements.clear()
         self.portals.clear()
         await self.transactions.roll_back()
@@ -74,6 +77,8 @@ class Session:
             rows = await functions.answer(self, calls)
         elif (call := advisory.call_in(command)) is not None:
             rows = await self._advisory(call, params)
+        elif (sent := notifications.call_in(command)) is not None:
+            rows = await self.notifications.run(sent, params)
         else:
             rows = await self.transactions.run(command, params, portal.is_alone)
         if statement.is_described and _oids(rows.columns) != _oids(statement.columns):
@@ -97,6 +102,9 @@ class Session:
         elif (call := advisory.call_in(command)) is not None:
             statement.columns = [call.column]
             inferred = (await self.transactions.describe(call.key)).description.parameters
+        elif (sent := notifications.call_in(command)) is not None:
+            statement.columns = [sent.column]
+            inferred = (await self.transactions.describe(sent.query)).description.parameters
         else:
             result = await self.transactions.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
@@ -113,7 +121,7 @@ class Session:
         is_committed = False
         try:
             if commits:
-                is_committed = await self.transactions.commit()
+                is_committed = await self.notifications.commit()
             else:
                 await self.transactions.roll_back()
         finally:

@@ -13,10 +13,8 @@ DDL and queries of the system catalogs are always requests of their own.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 
 from msgspec.structs import replace
@@ -26,47 +24,21 @@ from nodes.errors import BadRequest, Forbidden, ResultsLost, StoreError, TooLarg
 from nodes.requests import PAGE_ROWS, Page, Reply, Request, Result, Statement
 from txstore.pgwire import settings as names
 from txstore.pgwire.advisory import Locks
+from txstore.pgwire.blocks import Block, Savepoint
 from txstore.pgwire.commands import DDL, READ, WRITE, Command
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.interrupts import Interrupts
 from txstore.pgwire.rows import NextPage, Rows
-from txstore.pgwire.settings import Saved, Settings
+from txstore.pgwire.settings import Settings
 from txstore.pgwire.users import User
 
 MOST_SAVEPOINTS = 1_000
 ROLLBACK_S = 2.0  # after that, the node's idle timeout ends the transaction
 
+_LAST = Command("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
+
 Params = Sequence[str | None]
 Warn = Callable[[str, str, str], None]
-
-
-@dataclass
-class Savepoint:
-    """`number` names the node's savepoint. It is -1 until a statement needs that."""
-
-    name: str
-    settings: Saved
-    number: int = -1
-    made_at: int = field(default_factory=time.monotonic_ns)
-
-
-@dataclass
-class Block:
-    """Without BEGIN, a block holds the statements of one query, or those until the next Sync. `snapshot` is the
-    timestamp of a read-only block, once it has read. `loss` says why the store has ended the transaction."""
-
-    settings: Saved
-    is_read_only: bool
-    is_explicit: bool = False
-    has_mode: bool = False  # the client has chosen `is_read_only`
-    is_failed: bool = False
-    has_written: bool = False
-    has_changed_schema: bool = False
-    has_lost_locks: bool = False  # a schema change has ended the transaction of its earlier reads
-    snapshot: int = 0
-    open: Transaction | None = None
-    loss: StoreError | None = None
-    savepoints: list[Savepoint] = field(default_factory=list)
 
 
 class Transactions:
@@ -127,7 +99,7 @@ class Transactions:
         """Returns whether BEGIN or an earlier statement binds the next one to the block."""
         if (block := self.block) is None:
             return False
-        has_run = block.open or block.snapshot or block.loss or block.has_lost_locks
+        has_run = block.open or block.snapshot or block.loss or block.has_lost_locks or block.orders
         return block.is_explicit or block.has_mode or bool(has_run)
 
     async def _alone(self, block: Block, command: Command, statement: Statement) -> Result:
@@ -267,14 +239,14 @@ class Transactions:
         if self.block is not None:
             self.block.is_read_only = True
 
-    async def commit(self) -> bool:
-        """Ends the block. Returns False if it had failed, and was rolled back instead."""
+    async def commit(self, last: Sequence[Statement] = ()) -> bool:
+        """Ends the block with the `last` writes. Returns False if it had failed, and was rolled back instead."""
         block = self.enter()
         if block.is_failed:
             await self.roll_back()
             return False
         try:
-            await self._commit(block)
+            await self._commit(block, last)
         except StoreError:
             self._settings.restore(block.settings)
             raise
@@ -283,13 +255,19 @@ class Transactions:
             self._settings.end_transaction()
         return True
 
-    async def _commit(self, block: Block) -> None:
-        if block.open is None:
+    async def _commit(self, block: Block, last: Sequence[Statement] = ()) -> None:
+        if block.open is None and not last:
             return
         try:
             self.require_writer()
-            block.open.fence = self.locks.fence
-            self._settings.facts[names.LAST_TRANSACTION] = (await block.open.commit()).id
+            if block.open is None:
+                reply = await self._one_shot(Request(list(last), self._settings.timeout_ms), [_LAST])
+            else:
+                if last:
+                    await block.open.submit(list(last))
+                block.open.fence = self.locks.fence
+                reply = await block.open.commit()
+            self._settings.facts[names.LAST_TRANSACTION], block.commit_ts = reply.id, reply.commit_ts
         except StoreError as error:
             self._age = str(error.info.detail.get("age", ""))
             await self._end(block)
@@ -316,10 +294,10 @@ class Transactions:
     # -- savepoints
 
     def save(self, name: str) -> None:
-        savepoints = self._explicit("SAVEPOINT").savepoints
-        if len(savepoints) >= MOST_SAVEPOINTS:
+        block = self._explicit("SAVEPOINT")
+        if len(block.savepoints) >= MOST_SAVEPOINTS:
             raise TooLarge(f"a transaction has at most {MOST_SAVEPOINTS} savepoints: release some")
-        savepoints.append(Savepoint(name, self._settings.saved()))
+        block.savepoints.append(Savepoint(name, self._settings.saved(), len(block.orders)))
 
     def release(self, name: str) -> None:
         block = self._explicit("RELEASE SAVEPOINT")
@@ -335,6 +313,7 @@ class Transactions:
         if block.open is not None and savepoint.number >= 0:
             await block.open.rollback_to(str(savepoint.number))
         self._settings.restore(savepoint.settings)
+        del block.orders[savepoint.orders :]
         block.is_failed = False
         return savepoint.made_at
 

@@ -7,5 +7,6 @@
 | `callers.py` | who the caller is, before Django has seen the request |
 | `lanes.py`, `jobs.py` | whose request gets a thread next; when a request is over |
 | `threads.py`, `django_calls.py`, `answers.py` | how a thread asks Django, and what goes back |
+| `events.py`, `tails.py` | how a change feed becomes a stream of server-sent events |
 | `serving.py`, `limits.py` | how it is started, and its settings |
 """

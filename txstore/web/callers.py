@@ -28,6 +28,7 @@ class Caller(NamedTuple):
     credential: bytes
     is_known: bool
     has_token: bool
+    user: int = 0
 
 
 class Callers:
@@ -53,7 +54,7 @@ class Callers:
         if status == 401:
             self._known.pop(caller.credential, None)
         elif USER in environ and caller.credential and not caller.is_known:
-            caller = caller._replace(name=f"user {environ[USER]}", is_known=True)
+            caller = caller._replace(name=f"user {environ[USER]}", is_known=True, user=environ[USER])
             self._known[caller.credential] = caller
             if len(self._known) > REMEMBERED_MOST:
                 del self._known[next(iter(self._known))]

@@ -51,7 +51,7 @@ class Connection(HttpToolsProtocol):
         self.is_known = False
         self.job: Waiting | None = None
         self.held = 0
-        self.is_paused = False
+        self.is_paused = self.is_streaming = False
         self._early = b""  # bytes of the first request that arrived during a pause
         self._crowd, self._limits = crowd, limits
         self._since = time.monotonic()
@@ -118,6 +118,10 @@ class Connection(HttpToolsProtocol):
         super().on_response_complete()
         if self.is_paused:  # uvicorn has resumed reading
             self.flow.pause_reading()
+
+    def shutdown(self) -> None:
+        """A stream would never finish. Its caller reconnects, and continues where it was."""
+        self.end() if self.is_streaming else super().shutdown()
 
     def send_400_response(self, msg: str) -> None:
         """Sends a 400 and closes the connection, because the caller violates HTTP or a limit."""

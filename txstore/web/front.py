@@ -23,7 +23,7 @@ from django.conf import settings
 
 from nodes.client.work import Cancelled
 from txstore.api.errors import internal
-from txstore.web import metrics
+from txstore.web import events, metrics
 from txstore.web.answers import Answer, problem
 from txstore.web.callers import Caller, Callers
 from txstore.web.connections import Connection
@@ -65,7 +65,7 @@ class Front:
         stranger_may_begin = partial(may_begin, small=SMALL_STRANGER)
         self._visitors, self._strangers = (self._lane(STRANGER_THREADS, stranger_may_begin) for _ in range(2))
         self._health = self._lane(HEALTH_THREADS, lambda _: True)
-        self._threads, self._garbage = Threads(), Garbage()
+        self._threads, self._garbage, self._streams = Threads(), Garbage(), events.Streams(limits)
         lanes = (self._users, self._pages, self._visitors, self._strangers, self._health)
         metrics.gauges["txstore_http_requests_waiting"] = lambda: sum(lane.waiting for lane in lanes)
 
@@ -73,6 +73,8 @@ class Front:
         connection: Connection = scope["state"]["connection"]
         began, headers = time.monotonic(), dict(scope["headers"])
         caller = self._callers.of(headers, connection.address)
+        is_stream = events.is_wanted(scope, headers)
+        scope = events.resumed(scope, headers) if is_stream else scope
         answer: Answer | None = AUTHENTICATED
         if caller.has_token and not caller.is_known and scope["path"] not in SAME_FOR_ALL:
             caller, answer = await self._answer(Job(scope, b"", caller, self._strangers, authenticate, self._limits))
@@ -86,10 +88,18 @@ class Front:
         if answer is None or connection.transport.is_closing():
             connection.mark_disconnected(scope)
             return
+        if is_stream and answer.status == 200:
+            answer = self._streams.refusal(scope, caller.user) or answer
         metrics.count_answer(answer.status, time.monotonic() - began)
         connection.answered(len(answer.body), caller.name, caller.is_known)
+        if is_stream and answer.status == 200:
+            await self._streams.serve(scope, caller.user, answer, partial(self._ask_again, caller), send)
+            return
         await send({"type": "http.response.start", "status": answer.status, "headers": answer.headers})
         await send({"type": "http.response.body", "body": answer.body})
+
+    async def _ask_again(self, caller: Caller, scope: Any) -> Answer | None:
+        return (await self._answer(Job(scope, b"", caller, self._users, self._ask, self._limits)))[1]
 
     async def _answer(self, job: Job) -> tuple[Caller, Answer | None]:
         """Runs the job. Returns the updated caller, and the answer or None if the caller has disconnected."""

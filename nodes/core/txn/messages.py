@@ -332,10 +332,23 @@ class ClosedIs(msgspec.Struct, array_like=True, tag=26):
     slot: int
 
 
+class Watch(msgspec.Struct, array_like=True, tag=200):
+    """A gateway wants Changed as soon as a replica has applied a commit to the table above `ts`."""
+
+    number: int
+    gateway: int
+    table: int
+    ts: int
+
+
+class Changed(msgspec.Struct, array_like=True, tag=201):
+    number: int
+
+
 Message = (
     Execute | Voted | Held | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt | Deciding | Wound
     | AskFate | FateKnown | SnapshotRead | SnapshotRows | SnapshotRefused | TimestampRequest | TimestampReply
-    | AskCatalog | CatalogIs | NotHome | AskKey | KeyKnown | AskClosed | ClosedIs | Dated | GiveUp
+    | AskCatalog | CatalogIs | NotHome | AskKey | KeyKnown | AskClosed | ClosedIs | Dated | GiveUp | Watch | Changed
 )  # fmt: skip
 
 decode_key_record: Any = msgspec.msgpack.Decoder(KeyRecord).decode

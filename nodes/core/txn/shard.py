@@ -22,6 +22,7 @@ from nodes.core.txn.messages import (
     AskCatalog,
     AskClosed,
     AskFate,
+    Changed,
     Dated,
     Deciding,
     Execute,
@@ -31,6 +32,7 @@ from nodes.core.txn.messages import (
     Outcome,
     Refused,
     SnapshotRead,
+    Watch,
 )
 from nodes.core.txn.participant import Participant
 from nodes.core.txn.reader import Reader
@@ -75,6 +77,7 @@ class Shard:
 
     def apply(self, entries: list[Entry]) -> None:
         fresh = self.state.apply(entries)
+        self._answer_watches()
         leading = self.leading
         if leading is not None:
             for entry, decoded in fresh:
@@ -107,6 +110,9 @@ class Shard:
             self.reader.read_closed(message)
         elif type(message) is GiveUp:
             self.reader.give_up(message.gateway, message.number)
+        elif type(message) is Watch:
+            self.state.watches.add(message, self.host.now)
+            self._answer_watches()
         elif self.leading is None:
             self._refuse(sender, message)
         else:
@@ -127,6 +133,11 @@ class Shard:
 
     def flush(self) -> None:
         self.state.flush()
+
+    def _answer_watches(self) -> None:
+        while self.state.watches.due:
+            gateway, number = self.state.watches.due.pop()
+            self.host.send(gateway, GATEWAY, Changed(number))
 
     def _refuse(self, sender: int, message: Any) -> None:
         """Answers that this replica does not lead, and names the presumed leader."""

@@ -40,6 +40,7 @@ from nodes.core.txn.entries import (
 )
 from nodes.core.txn.remembered import RememberedIds
 from nodes.core.txn.unwritten import Unwritten
+from nodes.core.txn.watches import Watches
 from nodes.errors import ReplicaStopped
 from nodes.sql.schema import Fragment, Image
 
@@ -59,6 +60,7 @@ class ShardState:
         self.prepared: dict[bytes, PrepareTxn] = {txn: decode_prepared(record) for txn, record in engine.prepared()}
         self.spilled = engine.spilled()
         self.applied, self.epoch, self.marks = engine.applied, engine.epoch, engine.marks
+        self.watches = Watches(self.marks.largest_ts)
         self._has_to_forget = True
         self._unwritten = Unwritten()
         self._bytes = 0  # the size of the entries since the last flush
@@ -143,6 +145,7 @@ class ShardState:
 
     def tick(self, now: int) -> None:
         """Flushes when that is due, and deletes a batch of the data below the written marks."""
+        self.watches.tick(now)
         if now % FLUSH_TICKS == self._flush_at:
             self._try_to_flush()
         if self._has_to_forget:
@@ -196,9 +199,11 @@ class ShardState:
         self._remember(entry.txn, OutcomeRecord(entry.commit, entry.commit_ts))
         if entry.commit:
             self._unwritten.change(prepared.ddl, prepared.images, prepared.locks, entry.commit_ts)
-            if self.spilled.pop(entry.txn, None) is not None:
+            if (spilled := self.spilled.pop(entry.txn, None)) is not None:
                 self._unwritten.revealed[entry.txn] = entry.commit_ts
-            self._note_ts(entry.commit_ts)
+                for table in sorted(spilled.tables):
+                    self.watches.note(table, entry.commit_ts)
+            self._note_commit(prepared.images, entry.commit_ts)
 
     def _end_unprepared(self, entry: EndTxn) -> None:
         known = self.outcome(entry.txn)
@@ -220,7 +225,7 @@ class ShardState:
         self._remember(entry.txn, OutcomeRecord(True, entry.commit_ts, "", entry.rows, seen_ts))
         if entry.images:
             self._unwritten.change(None, entry.images, entry.locks, entry.commit_ts)
-        self._note_ts(entry.commit_ts)
+        self._note_commit(entry.images, entry.commit_ts)
 
     def _on_abort(self, entry: AbortTxn) -> None:
         if not self._is_ended(entry.txn) and entry.txn not in self.prepared and not self.is_expired(entry.txn):
@@ -256,7 +261,9 @@ class ShardState:
     def _is_ended(self, txn: bytes) -> bool:
         return self.outcome(txn) is not None
 
-    def _note_ts(self, commit_ts: int) -> None:
+    def _note_commit(self, images: Sequence[Image], commit_ts: int) -> None:
+        for image in images:
+            self.watches.note(image.table, commit_ts)
         if commit_ts > self.marks.largest_ts:
             self.marks = msgspec.structs.replace(self.marks, largest_ts=commit_ts)
 

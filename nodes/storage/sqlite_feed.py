@@ -1,0 +1,111 @@
+"""Reads the changes of a table from its current rows and their history (docs/architecture/17-change-feeds.md).
+
+A commit has changed a key if a version of it begins or ends at the commit's timestamp. The versions that a large
+transaction has spilled begin and end within its hidden interval instead (sqlite_spills.py). In both cases, the change
+is what two snapshots see of the key: one just before, and one at the commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import apsw
+
+from nodes.sql.patience import COPIED_HERE, TakesLong
+from nodes.sql.schema import Since
+from nodes.storage.sqlite_connection import SqliteConnection
+from nodes.storage.sqlite_layout import COMMITTED
+from nodes.storage.sqlite_spills import hidden_between
+
+Changed = tuple[int, int, list[Any]]
+"""Holds the timestamp before a change, its commit timestamp, and its key."""
+
+
+class FeedReader:
+    """Works within a local transaction that has read the horizon, on a table that is laid out."""
+
+    def __init__(self, connection: SqliteConnection, table: int, since: Since) -> None:
+        self._connection, self._table, self._since = connection, table, since
+        self._keys, self._history = ", ".join(since.keys), f"{since.table}__history"
+        columns = ", ".join(["_ts", *since.columns])
+        same = " AND ".join([f"{key} = ?{number}" for number, key in enumerate(since.keys, 2)])
+        newest = f"SELECT _end, {columns} FROM {self._history} WHERE {same} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1"
+        current = f"SELECT {columns} FROM {since.table} WHERE {same} AND _ts <= ?1"
+        self._version = f"{current} UNION ALL SELECT {columns} FROM ({newest}) WHERE _end > ?1"
+
+    def read(self, ts: int) -> tuple[list[list[Any]], int]:
+        """Returns the first changes up to `ts`, each as [commit timestamp, key, before, after, bytes], and the commit
+        timestamp of the next one, or 0. Raises TakesLong."""
+        found: list[list[Any]] = []
+        total, patience = 0, self._connection.patience
+        for earlier, commit_ts, key in self._changed(ts):
+            if len(found) == self._since.limit or total >= self._since.most_bytes:
+                return found, commit_ts
+            before, after = self._row_at(earlier, key), self._row_at(commit_ts, key)
+            size = _size(key) + _size(before or ()) + _size(after or ())
+            found.append([commit_ts, key, before, after, size])
+            total += size
+            if patience.is_limited and (total > COPIED_HERE or patience.is_over()):
+                raise TakesLong
+        return found, 0
+
+    def _changed(self, ts: int) -> Iterator[Changed]:
+        after = self._since.ts
+        for begin, end in hidden_between(self._connection, self._table, after, ts):
+            yield from self._committed(after, begin - 1)
+            if end > ts:
+                return
+            yield from self._spilled(begin, end)
+            after = end
+        yield from self._committed(after, ts)
+
+    def _committed(self, after: int, until: int) -> list[Changed]:
+        """Finds the keys through the indexes of the timestamps."""
+        since, keys = self._since, self._keys
+        sources = [
+            ("_ts", f"{since.table} WHERE {COMMITTED}"),
+            ("_ts", f"{self._history} WHERE _end > ?1"),
+            ("_end", f"{self._history} WHERE true"),
+        ]
+        parts = []
+        for ts, source in sources:
+            rest = f" AND ({ts}, {keys}) > ({since.ts + 1}, {self._marks()})" if since.key else ""
+            parts.append(f"SELECT {ts}, {keys} FROM {source} AND {ts} > ?1 AND {ts} <= ?2{rest}")
+        rows = self._first(parts, 1 + len(since.keys), [after, until, *since.key])
+        return [(row[0] - 1, row[0], list(row[1:])) for row in rows]
+
+    def _spilled(self, begin: int, end: int) -> list[Changed]:
+        """Walks along the primary key, so that a page need not sort all rows of the transaction."""
+        since, keys = self._since, self._keys
+        key = since.key if end == since.ts + 1 else []
+        rest = f" AND ({keys}) > ({self._marks()})" if key else ""
+        within = "BETWEEN ?1 AND ?2"
+        parts = [
+            f"SELECT {keys} FROM {since.table} WHERE +_ts {within}{rest}",
+            f"SELECT DISTINCT {keys} FROM {self._history} WHERE (+_ts {within} OR +_end {within}){rest}",
+        ]
+        return [(begin - 1, end, list(row)) for row in self._first(parts, len(since.keys), [begin, end, *key])]
+
+    def _marks(self) -> str:
+        return ", ".join([f"?{number}" for number in range(3, 3 + len(self._since.key))])
+
+    def _first(self, parts: list[str], width: int, params: list[Any]) -> list[Any]:
+        """Returns the first distinct rows of these queries, one more than a page has."""
+        first = f"ORDER BY {', '.join(map(str, range(1, width + 1)))} LIMIT {self._since.limit + 1}"
+        return self._select(" UNION ".join([f"SELECT * FROM ({part} {first})" for part in parts]) + f" {first}", params)
+
+    def _row_at(self, ts: int, key: list[Any]) -> list[Any] | None:
+        found = self._select(self._version, [ts, *key])
+        return list(found[0][1:]) if found else None
+
+    def _select(self, sql: str, params: list[Any]) -> list[Any]:
+        """It does not use the limits of a user's result, because no row may be too large for the feed."""
+        try:
+            return list(self._connection.db.execute(sql, params))
+        except apsw.InterruptError as error:
+            raise TakesLong from error
+
+
+def _size(values: Sequence[Any]) -> int:
+    return sum([8 + (len(value) if isinstance(value, str | bytes) else 0) for value in values])

@@ -1,0 +1,137 @@
+"""Compares LISTEN and NOTIFY with PostgreSQL, and tests them over two servers, a killed node and slow listeners."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import psycopg
+import pytest
+
+from tests.pgwire.site import WAIT_S, SqlServer
+
+Connection = psycopg.Connection[Any]
+
+# The first letter chooses the session. Both begin with LISTEN a.
+SCRIPTS = {
+    "plain": ["A NOTIFY a", "B NOTIFY a, 'it''s ü'", "B NOTIFY b, 'unheard'", 'A LISTEN "B"', "B NOTIFY \"B\", E'\\n'"],
+    "rolled back": ["B BEGIN", "B NOTIFY a, '1'", "B ROLLBACK", "B NOTIFY a, '2'; SELECT 1 / 0", "B NOTIFY a, '3'"],
+    "savepoints": ["B BEGIN; NOTIFY a, '1'; SAVEPOINT s; NOTIFY a, '2'; UNLISTEN a; ROLLBACK TO s; NOTIFY a, '3'; END"],
+    "repeats": ["B NOTIFY a, '1'; NOTIFY a, '2'; NOTIFY a, '1'", "B NOTIFY a, '1'"],
+    "commit order": ["A BEGIN; NOTIFY a, '1'", "B NOTIFY a, '2'", "A COMMIT"],
+    "listens at the commit": [
+        "A UNLISTEN a",
+        "A BEGIN; LISTEN b",
+        "B NOTIFY b, '1'",
+        "A NOTIFY b, '2'; COMMIT",
+        "B NOTIFY b, '3'",
+    ],
+    "failed listen": ["A LISTEN b; SELECT 1 / 0", "B NOTIFY b", "A SELECT pg_listening_channels()"],
+    "unlisten": ["A LISTEN b; UNLISTEN a", "B NOTIFY a; NOTIFY b", "B UNLISTEN *", "B NOTIFY a"],
+    "discard": ["A DISCARD ALL", "B NOTIFY a", "A SELECT * FROM pg_listening_channels()"],
+    "read only": ["B BEGIN READ ONLY; SELECT 1; NOTIFY a, '1'; COMMIT"],
+    "function": [
+        "B SELECT pg_notify('a', '1'), pg_catalog.pg_notify('a', NULL)",
+        "B SELECT pg_notify('a', json_build_object('n', 1 + 1)::text) AS sent",
+        "B SELECT pg_notify('a', n::text) FROM generate_series(5, 7) AS n",
+    ],
+    "errors": [
+        "B SELECT pg_notify('', '')",
+        "B SELECT pg_notify(NULL, '')",
+        f"B SELECT pg_notify('{'n' * 64}', '')",
+        f"B NOTIFY a, '{'p' * 8_000}'",
+        "B NOTIFY a, 1",
+        "B LISTEN",
+        "B SELECT pg_notify('a')",
+    ],
+    "long name": [f"A LISTEN {'n' * 70}", f"B NOTIFY {'n' * 63}, '{'p' * 7_999}'"],
+}
+
+
+def heard(connection: Connection, sender: Connection) -> list[tuple[str, str]]:
+    """Returns what the connection gets before a last notification."""
+    connection.execute("LISTEN done")
+    sender.execute("NOTIFY done")
+    found = []
+    for each in connection.notifies(timeout=WAIT_S):
+        if each.channel == "done":
+            break
+        found.append((each.channel, each.payload))
+    else:
+        pytest.fail(f"the last notification is missing after {found}")
+    connection.execute("UNLISTEN done")
+    return found
+
+
+def played(script: list[str], sessions: dict[str, Connection]) -> list[Any]:
+    found: list[Any] = []
+    for each in sessions.values():
+        each.execute("LISTEN a")
+    for line in script:
+        try:
+            cursor = sessions[line[0]].execute(line[2:])
+            found.append((cursor.statusmessage, cursor.description and (cursor.description[0].name, cursor.fetchall())))
+        except psycopg.Error as error:
+            found.append(error.sqlstate)
+    return [*found, heard(sessions["A"], sessions["B"])]
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_sessions_hear_what_they_hear_in_postgresql(server: SqlServer, postgres: str, name: str) -> None:
+    with psycopg.connect(postgres, autocommit=True) as a, psycopg.connect(postgres, autocommit=True) as b:
+        expected = played(SCRIPTS[name], {"A": a, "B": b})
+    with server.connect() as a, server.connect() as b:
+        assert played(SCRIPTS[name], {"A": a, "B": b}) == expected
+
+
+def test_a_notification_commits_with_the_writes_and_waits_for_an_open_transaction(
+    server: SqlServer, connection: Connection
+) -> None:
+    connection.execute("CREATE TABLE jobs (id INT PRIMARY KEY, parent INT REFERENCES jobs INITIALLY DEFERRED)")
+    with server.connect() as listener:
+        listener.execute("LISTEN jobs; LISTEN other")
+        with listener.transaction():
+            for id, parent in ((1, 99), (2, None)):
+                with suppress(psycopg.errors.ForeignKeyViolation), connection.transaction():
+                    connection.execute("INSERT INTO jobs VALUES (%s, %s)", [id, parent])
+                    connection.execute("SELECT pg_notify(%s, id::text) FROM jobs", ["jobs"])
+            connection.execute("LISTEN other; NOTIFY other")
+            assert list(listener.notifies(timeout=0.2)) == []
+        assert list(listener.notifies(timeout=WAIT_S, stop_after=1))[0] == ("jobs", "2", connection.info.backend_pid)
+
+
+def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(server: SqlServer) -> None:
+    with SqlServer(server.cluster) as other, other.connect() as listener, server.connect() as sender:
+        listener.execute("LISTEN numbers")
+        sent = []
+        for number in range(30):
+            if number in (10, 20):
+                (server.cluster.kill if number == 10 else server.cluster.start)(1)
+            with suppress(psycopg.OperationalError):
+                sender.execute("SELECT pg_notify(%s, %s)", ["numbers", str(number)])
+                sent.append(number)
+        server.cluster.wait_ready()
+        got = [int(payload) for _, payload in heard(listener, sender)]
+        assert (got, set(sent) - set(got), len(sent) > 20) == (sorted(set(got)), set(), True)
+
+
+def test_limits_protect_the_senders_and_the_server(server: SqlServer, connection: Connection) -> None:
+    server.add_users()
+    flood = "SELECT pg_notify('flood', n || repeat('x', 7900)) FROM generate_series(1, %s) AS n"
+    with server.connect("reader") as slow, server.connect("writer") as writer:
+        slow.execute("LISTEN flood")
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            slow.execute("NOTIFY flood")
+        with pytest.raises(psycopg.errors.FeatureNotSupported), writer.transaction():
+            writer.execute("SELECT * FROM txstore_notifications")
+        with pytest.raises(psycopg.errors.ProgramLimitExceeded):
+            writer.execute(flood, [100])
+        slow.execute("BEGIN")
+        for _ in range(36):
+            writer.execute(flood, [60])
+        assert heard(connection, writer) == []
+        said = list[str]()
+        slow.add_notice_handler(lambda notice: said.append(notice.message_primary))
+        with pytest.raises(psycopg.OperationalError):
+            list(slow.notifies(timeout=WAIT_S))
+        assert "too many notifications are unread" in said[0]

@@ -1,0 +1,142 @@
+"""Consumers follow a table through changing nodes, in small pages, while transactions spill and nodes fail.
+
+*Invariant*: replaying a consumer's pages gives what a snapshot sees, at every timestamp that they have resolved.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import msgspec
+import pytest
+
+from nodes.constants import Constants
+from nodes.core.txn import spilling
+from nodes.core.txn.watches import Watches
+from nodes.errors import StoreError
+from nodes.feed import Changes
+from nodes.requests import Reply, Request, Statement
+from nodes.sql import feed
+from nodes.storage import sqlite_feed
+from nodes.wire.protocol import AskChanges
+from tests.feeds import Replay
+from tests.sim.actors import TIMEOUT_MS, Life, Stage
+from tests.sim.operations import as_received
+from tests.sim.simulation import Simulation
+from tests.sim.timeline import MS
+
+ITEMS = "CREATE TABLE items (id BIGINT PRIMARY KEY, n BIGINT NOT NULL)"
+KEYS, WAIT_MS = 12, 700
+
+
+class Run(Stage):
+    """`snapshots` maps timestamps to rows. `delays` has the times from an acknowledgement to its first delivery."""
+
+    def __init__(self, profile: str) -> None:
+        print("seed", seed := random.getrandbits(31))
+        super().__init__(Simulation(seed, profile, constants=Constants()))
+        self.replays = [Replay("id"), Replay("id")]
+        self.snapshots: dict[int, dict[Any, Any]] = {}
+        self.acknowledged: dict[int, int] = {}
+        self.delays: list[int] = []
+        self.split = 0
+        self.play([ITEMS], [self._write(), self._write(), self._look(), *map(self._follow, self.replays)])
+
+    def check(self) -> None:
+        for replay in self.replays:
+            seen = {change.commit_ts for change in replay.changes}
+            assert {ts for ts in self.acknowledged if ts <= replay.resolved} <= seen
+            for ts, rows in self.snapshots.items():
+                assert ts > replay.resolved or replay.rows_at(ts) == rows
+
+    def _write(self) -> Life:
+        rng, timeline = self.rng, self.simulation.cluster.timeline
+        while True:
+            yield rng.randint(0, 600 * MS)
+            statements = [each for _ in range(rng.randint(1, 4)) for each in self._change(rng.randrange(KEYS))]
+            statements += self._put(rng.randrange(KEYS))
+            in_steps = [Statement("SELECT 1")] * rng.randint(0, 1)  # only steps spill
+            if isinstance(reply := (yield Request(statements, TIMEOUT_MS, conditions=in_steps)), Reply):
+                self.acknowledged[reply.commit_ts] = timeline.now
+
+    def _change(self, key: int) -> list[Statement]:
+        return self.rng.choice(
+            (
+                self._put(key),
+                [Statement("DELETE FROM items WHERE id = $1", [key])],
+                [Statement("UPDATE items SET n = n + 1 WHERE id >= $1", [key])],
+            )
+        )
+
+    def _put(self, key: int) -> list[Statement]:
+        insert = Statement("INSERT INTO items VALUES ($1, $2)", [key, self.rng.getrandbits(40)])
+        return [Statement("DELETE FROM items WHERE id = $1", [key]), insert]
+
+    def _look(self) -> Life:
+        while True:
+            yield self.rng.randint(0, 400 * MS)
+            if isinstance(reply := (yield Request([Statement("SELECT id, n FROM items")], TIMEOUT_MS)), Reply):
+                self.snapshots[reply.ts] = {id: {"id": id, "n": n} for id, n in as_received(reply).results[0].rows}
+
+    def _follow(self, replay: Replay) -> Life:
+        rng, timeline, position = self.rng, self.simulation.cluster.timeline, str(self.simulation.largest_told)
+        is_eager = replay is self.replays[0]
+        while True:
+            limit, wait_ms = (100, WAIT_MS) if is_eager else (rng.choice((1, 2, 5, 100)), 0)
+            answer = yield AskChanges(0, "items", position, "", limit, wait_ms, TIMEOUT_MS)
+            if answer is None or isinstance(answer, StoreError):
+                assert answer is None or answer.info.retryable, answer
+                yield 50 * MS
+                continue
+            page = msgspec.msgpack.decode(answer, type=Changes)
+            replay.add(page)
+            position, self.split = page.position, self.split + (page.position.count("_") > 1)
+            if is_eager:
+                self.delays += [timeline.now - self.acknowledged.get(it.commit_ts, timeline.now) for it in page.changes]
+            elif not page.has_more:
+                yield rng.randint(0, 300 * MS)
+
+
+@pytest.fixture(autouse=True)
+def _spill_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spilling, "KEPT_ROWS", 0)
+    monkeypatch.setattr(spilling, "SPILL_ROWS", 1)
+
+
+@pytest.mark.parametrize("profile", ["calm", "pause", "crash", "partition", "network"])
+def test_no_change_is_missing_or_out_of_order(profile: str) -> None:
+    changes = split = 0
+    for _ in range(20):
+        (run := Run(profile)).check()
+        changes, split = changes + min(len(each.changes) for each in run.replays), split + run.split
+        if changes >= 100 and split >= 5:
+            return
+    pytest.fail(f"it has seen only {changes} changes, and {split} pages that end within a transaction")
+
+
+def is_prompt(run: Run) -> bool:
+    return sum(delay > WAIT_MS * MS / 3 for delay in run.delays) <= len(run.delays) / 10
+
+
+def test_a_waiting_consumer_is_woken(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert any(is_prompt(Run("calm")) for _ in range(10))
+    monkeypatch.setattr(Watches, "add", lambda *_: None)
+    assert not all(is_prompt(Run("calm")) for _ in range(10))
+
+
+PLANTED = {
+    "it does not wait for commits in flight": (
+        feed,
+        "Lock",
+        lambda table, key, mode, lock=feed.Lock: lock(0, key, mode),
+    ),
+    "it shows spills": (sqlite_feed, "hidden_between", lambda *_: []),
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*PLANTED[bug])
+    with pytest.raises(AssertionError):
+        [Run("network").check() for _ in range(40)]

@@ -1,0 +1,67 @@
+"""`manage.py feed` runs a subscription to a table's changes (docs/feeds.md)."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import signal
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import close_old_connections
+
+from monitoring.brief_http import post_json
+from nodes.errors import LockNotAvailable, SnapshotTooOld, StoreError
+from nodes.feed import Changes, page_to_json
+from txstore.feeds import changed
+from txstore.feeds.subscription import Subscription
+
+SECRET = "TXSTORE_FEED_SECRET"
+PATIENCE_S = 30.0
+
+
+class Command(BaseCommand):
+    help = "Deliver a table's changes to a webhook, or else to the signal txstore.feeds.changed, until it is stopped."
+    requires_system_checks: list[str] = []
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("name", help="the name under which the position is saved")
+        parser.add_argument("table")
+        one = parser.add_mutually_exclusive_group()
+        one.add_argument("--webhook", metavar="URL", help=f"post each page there, signed with {SECRET} if that is set")
+        one.add_argument("--move-to", metavar="TIME", help="only set the position: to a position, a time or now")
+
+    def handle(self, *, name: str, table: str, webhook: str | None, move_to: str | None, **_: Any) -> None:
+        subscription = Subscription(name, table)
+        if webhook is not None and (urlsplit(webhook).scheme not in ("http", "https") or not urlsplit(webhook).netloc):
+            raise CommandError("--webhook takes a URL that begins with http:// or https://.")
+        if webhook is None and move_to is None and not changed.has_listeners(Subscription):
+            raise CommandError("Nobody would get the changes: give --webhook, or connect to txstore.feeds.changed.")
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # releases the lock, so that another goes on at once
+        try:
+            with suppress(KeyboardInterrupt):
+                if move_to is None:
+                    subscription.run(partial(_post, subscription, webhook) if webhook else partial(_send, subscription))
+                position = subscription.move_to("" if move_to == "now" else move_to)
+                self.stdout.write(f"The feed {name} continues at {position}.")
+        except LockNotAvailable:
+            raise CommandError(f"The feed {name} is running. Stop it first.") from None
+        except StoreError as error:
+            advice = " Then set the position with --move-to." if isinstance(error, SnapshotTooOld) else ""
+            raise CommandError(f"The feed {name} cannot go on: {error}.{advice}") from error
+
+
+def _send(subscription: Subscription, page: Changes) -> None:
+    close_old_connections()
+    changed.send(Subscription, name=subscription.name, table=subscription.table, page=page)
+
+
+def _post(subscription: Subscription, url: str, page: Changes) -> None:
+    body = msgspec.json.encode({"name": subscription.name, "table": subscription.table, **page_to_json(page)})
+    secret = os.environ.get(SECRET, "").encode()
+    headers = {"Txstore-Signature": f"sha256={hmac.digest(secret, body, 'sha256').hex()}"} if secret else {}
+    post_json(url, body, PATIENCE_S, headers)

@@ -1,0 +1,110 @@
+"""Runs a named subscription: follows a table, hands each page to a function, and then saves the position.
+
+*Invariants*: a position is saved only after its page was delivered, so each change is delivered at least once. Only
+the holder of the subscription's lock saves it, so it never moves back by accident.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NoReturn
+
+from nodes.client import Lock
+from nodes.client.feeds import HEARTBEAT_S
+from nodes.errors import UNKNOWN, BadRequest, LockLost, StoreError
+from nodes.feed import Changes
+from nodes.requests import Request, Statement
+from txstore.client import cluster
+
+TTL_S = 10.0
+RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 30.0
+
+_CREATE = (
+    "CREATE TABLE IF NOT EXISTS txstore_feeds (name TEXT PRIMARY KEY, source TEXT NOT NULL, position TEXT NOT NULL)"
+)
+
+logger = logging.getLogger("txstore.feeds")
+
+
+@dataclass(frozen=True)
+class Subscription:
+    """The methods raise StoreError."""
+
+    name: str
+    table: str
+
+    def run(self, deliver: Callable[[Changes], None]) -> NoReturn:
+        """Waits until no other process runs the subscription, and then delivers for ever. A new subscription begins
+        now. It outlasts an unavailable cluster, and repeats a page until `deliver` raises no exception."""
+        while True:
+            try:
+                with self._lock(blocking=True) as lock:
+                    self._follow(lock, deliver)
+            except StoreError as error:
+                if not (error.info.retryable or error.info.outcome == UNKNOWN or isinstance(error, LockLost)):
+                    raise
+                logger.warning("The feed %s begins again at its saved position: %s", self.name, error)
+                time.sleep(FIRST_PAUSE_S)
+
+    def move_to(self, after: str) -> str:
+        """Sets and returns the position. `after` is as in `Cluster.changes`. Raises LockNotAvailable while it runs."""
+        with self._lock(blocking=False) as lock:
+            self._create_table()
+            return self._save(lock, cluster().changes(self.table, after, limit=1, until=1).position)
+
+    def _lock(self, blocking: bool) -> Lock:
+        return cluster().lock(f"txstore.feed:{self.name}", TTL_S, blocking=blocking)
+
+    def _follow(self, lock: Lock, deliver: Callable[[Changes], None]) -> None:
+        position, delivered_at = self._saved_position(lock), time.monotonic()
+        logger.info("The feed %s follows %s from %s.", self.name, self.table, position)
+        while not lock.is_lost:
+            page = cluster().changes(self.table, position, wait=HEARTBEAT_S)
+            if page.changes or time.monotonic() > delivered_at + RESOLVED_EVERY_S:
+                if not self._deliver(lock, deliver, page):
+                    return
+                self._save(lock, page.position)
+                delivered_at = time.monotonic()
+            position = page.position
+
+    def _deliver(self, lock: Lock, deliver: Callable[[Changes], None], page: Changes) -> bool:
+        """Returns False if the lock was lost first."""
+        pause = FIRST_PAUSE_S
+        while not lock.is_lost:
+            try:
+                deliver(page)
+            except Exception as error:
+                words = "The feed %s repeats its page in %.2g s: %r"
+                logger.warning(words, self.name, pause, error, exc_info=not isinstance(error, OSError))
+            else:
+                return True
+            time.sleep(pause)
+            pause = min(2 * pause, LONGEST_PAUSE_S)
+        return False
+
+    def _saved_position(self, lock: Lock) -> str:
+        self._create_table()
+        for source, position in cluster().query(
+            "SELECT source, position FROM txstore_feeds WHERE name = $1", [self.name]
+        ):
+            if source != self.table:
+                raise BadRequest(f"the feed {self.name} follows the table {source}: choose another name")
+            return str(position)
+        return self._save(lock, cluster().changes(self.table, until=1).position)
+
+    def _create_table(self) -> None:
+        cluster().submit(Request([Statement(_CREATE, of_program=True)]))
+
+    def _save(self, lock: Lock, position: str) -> str:
+        steps = [
+            Statement("DELETE FROM txstore_feeds WHERE name = $1", [self.name], of_program=True),
+            Statement(
+                "INSERT INTO txstore_feeds VALUES ($1, $2, $3)", [self.name, self.table, position], of_program=True
+            ),
+        ]
+        cluster().submit(Request(steps), fence=lock)
+        return position

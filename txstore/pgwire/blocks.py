@@ -1,0 +1,52 @@
+"""Holds the state of a session's transaction block. transactions.py changes it."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from nodes.client.aio import Transaction
+from nodes.errors import StoreError
+from txstore.pgwire.settings import Saved
+
+
+class Order(NamedTuple):
+    """A LISTEN, UNLISTEN or NOTIFY waits for the commit. `size` counts its bytes and those of all earlier ones."""
+
+    verb: str
+    channel: str
+    payload: str
+    size: int
+
+
+@dataclass
+class Savepoint:
+    """The block had this many `orders`. `number` names the node's savepoint. It is -1 until a statement needs that."""
+
+    name: str
+    settings: Saved
+    orders: int
+    number: int = -1
+    made_at: int = field(default_factory=time.monotonic_ns)
+
+
+@dataclass
+class Block:
+    """Without BEGIN, a block holds the statements of one query, or those until the next Sync. `snapshot` is the
+    timestamp of a read-only block, once it has read. `loss` says why the store has ended the transaction."""
+
+    settings: Saved
+    is_read_only: bool
+    is_explicit: bool = False
+    has_mode: bool = False  # the client has chosen `is_read_only`
+    is_failed: bool = False
+    has_written: bool = False
+    has_changed_schema: bool = False
+    has_lost_locks: bool = False  # a schema change has ended the transaction of its earlier reads
+    snapshot: int = 0
+    commit_ts: int = 0
+    open: Transaction | None = None
+    loss: StoreError | None = None
+    savepoints: list[Savepoint] = field(default_factory=list)
+    orders: list[Order] = field(default_factory=list)
