@@ -25,7 +25,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 	gcc python3-dev prometheus prometheus-alertmanager
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
-	leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
+	leases django-suite sql-random sql-logic sql-django tpcc tpch drill coordination reset fresh image venv packages
 
 help:
 	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
@@ -51,6 +51,7 @@ help:
 	@echo "make tpcc          run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
 	@echo "make tpch          compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
 	@echo "make bench         run the benchmarks, side by side with PostgreSQL"
+	@echo "make coordination  measure locks and notifications beside etcd and ZooKeeper; needs root to install them"
 	@echo "make reset         delete the home and its data, after asking"
 	@echo "make fresh         run make up and make test in a new Debian root; needs root and debootstrap"
 	@echo "make image         build and run the files in docker/ without Docker; needs root and debootstrap"
@@ -146,6 +147,11 @@ tpch: venv
 
 bench: packages compiled
 	$(PYTHON) -m benchmarks
+
+coordination: compiled
+	@sh txstore/bootstrap.sh packages etcd-server zookeeper
+	$(PYTHON) -m pip install --quiet --upgrade --target build/coordination -r benchmarks/coordination/requirements.txt
+	PYTHONPATH=build/coordination $(PYTHON) -m benchmarks.coordination $(ARGS)
 
 reset: venv
 	@$(PYTHON) manage.py reset

@@ -267,7 +267,8 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
 
 class Since(msgspec.Struct, array_like=True, frozen=True):
     """Asks a shard for the changes of a table that were committed after `ts`, except for those of the commit `ts + 1`
-    up to `key`. Names are the engine's. It stops after `limit` changes, or when it has `most_bytes`."""
+    up to `key`. Names are the engine's. It stops after `limit` changes, or when it has `most_bytes` and
+    a whole transaction."""
 
     ts: int
     key: list[Any]

@@ -72,6 +72,17 @@ class SqliteConnection:
         except BROKEN as error:
             raise failure(error) from error
 
+    def read_patiently(self, sql: str, params: Sequence[Any]) -> list[Any]:
+        """Runs one of the engine's own queries over users' rows. Like `run`, it raises TakesLong if it exceeds
+        `patience`, but its result may have any size."""
+        self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.patience.is_limited else _OWN_BYTES)
+        try:
+            return list(self.db.execute(sql, params))
+        except (apsw.InterruptError, apsw.TooBigError) as error:
+            raise TakesLong from error
+        finally:
+            self.limit(apsw.SQLITE_LIMIT_LENGTH, _OWN_BYTES)
+
     def run(self, sql: str, params: Any, writable: Sequence[tuple[int, int]], *, anew: bool = False) -> list[list[Any]]:
         """Runs a user's statement. Raises one of FAULTS if it fails, TooLarge for an oversized result, and TakesLong if
         it exceeds `patience`. `anew` bypasses the statement cache, because a cached statement keeps reading the tables

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import apsw
-
+from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.patience import COPIED_HERE, TakesLong
 from nodes.sql.schema import Since
 from nodes.storage.sqlite_connection import SqliteConnection
@@ -40,7 +39,8 @@ class FeedReader:
         found: list[list[Any]] = []
         total, patience = 0, self._connection.patience
         for earlier, commit_ts, key in self._changed(ts):
-            if len(found) == self._since.limit or total >= self._since.most_bytes:
+            is_first = not found or commit_ts == found[0][0]
+            if len(found) == self._since.limit or total >= (PAGE_BYTES if is_first else self._since.most_bytes):
                 return found, commit_ts
             before, after = self._row_at(earlier, key), self._row_at(commit_ts, key)
             size = _size(key) + _size(before or ()) + _size(after or ())
@@ -76,14 +76,15 @@ class FeedReader:
         return [(row[0] - 1, row[0], list(row[1:])) for row in rows]
 
     def _spilled(self, begin: int, end: int) -> list[Changed]:
-        """Walks along the primary key, so that a page need not sort all rows of the transaction."""
-        since, keys = self._since, self._keys
+        """Each page reads the index entries of the whole transaction, but never the rest of the table."""
+        since = self._since
+        keys = ", ".join([f"+{key}" for key in since.keys])  # this keeps SQLite from walking along the primary key
         key = since.key if end == since.ts + 1 else []
         rest = f" AND ({keys}) > ({self._marks()})" if key else ""
-        within = "BETWEEN ?1 AND ?2"
+        superseded = "_end >= ?1 AND _ts <= ?2 AND (_ts >= ?1 OR _end <= ?2)"
         parts = [
-            f"SELECT {keys} FROM {since.table} WHERE +_ts {within}{rest}",
-            f"SELECT DISTINCT {keys} FROM {self._history} WHERE (+_ts {within} OR +_end {within}){rest}",
+            f"SELECT {keys} FROM {since.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{rest}",
+            f"SELECT DISTINCT {keys} FROM {self._history} WHERE {superseded}{rest}",
         ]
         return [(begin - 1, end, list(row)) for row in self._first(parts, len(since.keys), [begin, end, *key])]
 
@@ -93,18 +94,13 @@ class FeedReader:
     def _first(self, parts: list[str], width: int, params: list[Any]) -> list[Any]:
         """Returns the first distinct rows of these queries, one more than a page has."""
         first = f"ORDER BY {', '.join(map(str, range(1, width + 1)))} LIMIT {self._since.limit + 1}"
-        return self._select(" UNION ".join([f"SELECT * FROM ({part} {first})" for part in parts]) + f" {first}", params)
+        return self._connection.read_patiently(
+            " UNION ".join([f"SELECT * FROM ({part} {first})" for part in parts]) + f" {first}", params
+        )
 
     def _row_at(self, ts: int, key: list[Any]) -> list[Any] | None:
-        found = self._select(self._version, [ts, *key])
+        found = self._connection.read_patiently(self._version, [ts, *key])
         return list(found[0][1:]) if found else None
-
-    def _select(self, sql: str, params: list[Any]) -> list[Any]:
-        """It does not use the limits of a user's result, because no row may be too large for the feed."""
-        try:
-            return list(self._connection.db.execute(sql, params))
-        except apsw.InterruptError as error:
-            raise TakesLong from error
 
 
 def _size(values: Sequence[Any]) -> int:

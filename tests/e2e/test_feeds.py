@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -85,7 +86,8 @@ def test_the_examples_of_the_guide_run(server: SqlServer, cluster: Cluster) -> N
 
 
 def test_the_feed_gives_the_table_at_every_commit_while_nodes_are_killed(tmp_path: Any) -> None:
-    with served(tmp_path, shards=3) as nodes, nodes.client(timeout=WAIT_S) as cluster, ThreadPoolExecutor(3) as threads:
+    shape = {"shards": 3, "restart_s": None}
+    with served(tmp_path, **shape) as nodes, nodes.client(timeout=WAIT_S) as cluster, ThreadPoolExecutor(3) as threads:
         (table, start), commits, replay, is_done = create(cluster), list[int](), Replay("id"), threading.Event()
         put = [f"DELETE FROM {table} WHERE id = $1", f"INSERT INTO {table} VALUES ($1, 0)"]
 
@@ -131,6 +133,12 @@ def test_a_large_transaction_comes_in_pages_with_its_net_effect(cluster: Cluster
     replay = replayed(cluster, table, start, last)
     assert replay.rows == rows_at(cluster, table, last)
     assert (len(replay.changes), len({each.commit_ts for each in replay.changes})) == (2 + 8_002 + 2, 3)
+
+
+def test_a_transaction_that_fits_into_a_page_is_not_split(cluster: Cluster) -> None:
+    table, start = create(cluster, "(a INT, id INT, text TEXT, PRIMARY KEY (a, id)) SHARD BY (a)")
+    write(cluster, f"INSERT INTO {table} SELECT 1, generate_series(1, 15), repeat('x', 100000)")
+    assert len(cluster.changes(table, start).changes) == 15
 
 
 def test_rows_of_megabytes_do_not_stop_the_feed(cluster: Cluster) -> None:
@@ -252,17 +260,18 @@ def test_streams_that_begin_at_any_time_get_each_change_once(server: SqlServer, 
 
 
 def test_a_user_streams_a_limited_number_of_tables(server: SqlServer, cluster: Cluster) -> None:
-    def status(path: str) -> int:
-        with contextlib.closing((stream := Stream(server, path)).connection):
-            return stream.response.status
+    def opened(path: str, status: int = 200) -> Stream | None:
+        if (stream := Stream(server, path)).response.status != status or status != 200:
+            stream.connection.close()
+        return stream if stream.response.status == status else None
 
     tables = [create(cluster)[0] for _ in range(17)]
-    assert (status("missing"), status(f"{tables[0]}?until=1")) == (404, 400)
-    streams = [Stream(server, table) for table in tables[1:]]
-    assert status(tables[0]) == 429
+    assert all((opened("missing", 404), opened(f"{tables[0]}?until=1", 400)))
+    streams = [eventually(partial(opened, table), WAIT_S) for table in tables[1:]]  # earlier streams may still count
+    assert opened(tables[0], 429)
     for stream in streams:
         stream.connection.close()
-    eventually(lambda: status(tables[0]) == 200, WAIT_S)
+    eventually(partial(opened, tables[0]), WAIT_S).connection.close()
 
 
 @contextlib.contextmanager

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import uuid
 from contextlib import suppress
 from typing import Any
 
 import psycopg
 import pytest
 
+from tests.pgwire.raw import FLUSH
 from tests.pgwire.site import WAIT_S, SqlServer
 
 Connection = psycopg.Connection[Any]
@@ -97,7 +100,8 @@ def test_a_notification_commits_with_the_writes_and_waits_for_an_open_transactio
                     connection.execute("SELECT pg_notify(%s, id::text) FROM jobs", ["jobs"])
             connection.execute("LISTEN other; NOTIFY other")
             assert list(listener.notifies(timeout=0.2)) == []
-        assert list(listener.notifies(timeout=WAIT_S, stop_after=1))[0] == ("jobs", "2", connection.info.backend_pid)
+        first, *_ = listener.notifies(timeout=WAIT_S, stop_after=1)
+        assert first == ("jobs", "2", connection.info.backend_pid)
 
 
 def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(server: SqlServer) -> None:
@@ -105,14 +109,28 @@ def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(server: 
         listener.execute("LISTEN numbers")
         sent = []
         for number in range(30):
-            if number in (10, 20):
-                (server.cluster.kill if number == 10 else server.cluster.start)(1)
+            if number == 10:
+                server.cluster.kill(1)  # the supervisor starts it again
             with suppress(psycopg.OperationalError):
                 sender.execute("SELECT pg_notify(%s, %s)", ["numbers", str(number)])
                 sent.append(number)
         server.cluster.wait_ready()
         got = [int(payload) for _, payload in heard(listener, sender)]
         assert (got, set(sent) - set(got), len(sent) > 20) == (sorted(set(got)), set(), True)
+
+
+def test_a_stray_flush_does_not_stop_the_delivery(server: SqlServer, connection: Connection) -> None:
+    with server.connect() as listener:
+        listener.execute("LISTEN stray")
+        os.write(listener.fileno(), FLUSH)
+        connection.execute("NOTIFY stray")
+        assert len(list(listener.notifies(timeout=WAIT_S, stop_after=1))) == 1
+
+
+def test_an_idempotency_key_is_not_ignored(connection: Connection) -> None:
+    connection.execute(f"SET txstore.idempotency_key = '{uuid.uuid4()}'")
+    with pytest.raises(psycopg.errors.FeatureNotSupported):
+        connection.execute("NOTIFY once")
 
 
 def test_limits_protect_the_senders_and_the_server(server: SqlServer, connection: Connection) -> None:
@@ -128,7 +146,7 @@ def test_limits_protect_the_senders_and_the_server(server: SqlServer, connection
             writer.execute(flood, [100])
         slow.execute("BEGIN")
         for _ in range(36):
-            writer.execute(flood, [60])
+            writer.execute("".join(f"NOTIFY flood, '{n}{'x' * 7_900}';" for n in range(60)))
         assert heard(connection, writer) == []
         said = list[str]()
         slow.add_notice_handler(lambda notice: said.append(notice.message_primary))

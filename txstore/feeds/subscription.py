@@ -14,7 +14,7 @@ from typing import NoReturn
 
 from nodes.client import Lock
 from nodes.client.feeds import HEARTBEAT_S
-from nodes.errors import UNKNOWN, BadRequest, LockLost, StoreError
+from nodes.errors import UNKNOWN, LockLost, StoreError
 from nodes.feed import Changes
 from nodes.requests import Request, Statement
 from txstore.client import cluster
@@ -23,9 +23,7 @@ TTL_S = 10.0
 RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 30.0
 
-_CREATE = (
-    "CREATE TABLE IF NOT EXISTS txstore_feeds (name TEXT PRIMARY KEY, source TEXT NOT NULL, position TEXT NOT NULL)"
-)
+_CREATE = "CREATE TABLE IF NOT EXISTS txstore_feeds (name TEXT PRIMARY KEY, position TEXT NOT NULL)"
 
 logger = logging.getLogger("txstore.feeds")
 
@@ -88,11 +86,7 @@ class Subscription:
 
     def _saved_position(self, lock: Lock) -> str:
         self._create_table()
-        for source, position in cluster().query(
-            "SELECT source, position FROM txstore_feeds WHERE name = $1", [self.name]
-        ):
-            if source != self.table:
-                raise BadRequest(f"the feed {self.name} follows the table {source}: choose another name")
+        for (position,) in cluster().query("SELECT position FROM txstore_feeds WHERE name = $1", [self.name]):
             return str(position)
         return self._save(lock, cluster().changes(self.table, until=1).position)
 
@@ -102,9 +96,7 @@ class Subscription:
     def _save(self, lock: Lock, position: str) -> str:
         steps = [
             Statement("DELETE FROM txstore_feeds WHERE name = $1", [self.name], of_program=True),
-            Statement(
-                "INSERT INTO txstore_feeds VALUES ($1, $2, $3)", [self.name, self.table, position], of_program=True
-            ),
+            Statement("INSERT INTO txstore_feeds VALUES ($1, $2)", [self.name, position], of_program=True),
         ]
         cluster().submit(Request(steps), fence=lock)
         return position

@@ -26,6 +26,7 @@ MOST_TOGETHER = 1_000
 MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values become
 
 QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D", b"E", b"S", b"X"
+_BEGIN_NOTHING = (b"H", b"C", b"d", b"c", b"f")  # Flush, Close, and the rest of a COPY that has failed
 _UNKNOWN = 705  # the type of a string literal
 
 
@@ -40,7 +41,8 @@ class Conversation:
         await self._ready()
         while (message := await self._session.message())[0] != TERMINATE:
             kind, body = message
-            self._session.notifications.set_idle(False)
+            if kind not in _BEGIN_NOTHING:
+                self._session.notifications.set_idle(False)
             if kind not in _HANDLERS:
                 raise Fatal(f"invalid frontend message type {kind[0]}")
             if self._is_skipping and kind != SYNC:

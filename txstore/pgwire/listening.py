@@ -3,31 +3,35 @@
 A transaction that notifies writes one row of `txstore_notifications`. While any of its sessions listens, a server
 follows that table's change feed. The rows are overwritten in place, so nobody has to delete them.
 
-*Invariant*: a session that stays connected gets each notification of its channels once, in commit order.
+*Invariant*: a session that stays connected gets each notification of its channels once, in commit order. The
+listeners of one user cannot delay those of another.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
 from nodes.client.aio import Cluster
 from nodes.client.feeds import HEARTBEAT_S, RETRY_S
-from nodes.errors import StoreError
+from nodes.errors import StoreError, Unavailable
 from nodes.feed import Changes
 from nodes.requests import Request, Statement
 from txstore.pgwire import messages
+from txstore.pgwire.channel import TURN_S
 from txstore.pgwire.errors import Fatal
 from txstore.pgwire.users import CHECK_EVERY_S, User
 
 TABLE = "txstore_notifications"
 SLOTS = 16_384  # two sessions that share a slot may conflict, but only if they commit at the same moment
-TURN = 1_000  # other connections run after this many deliveries
+ENTRY_BYTES = 100  # the memory of a notification, besides its texts
+MOST_BEHIND_BYTES = 64 << 20
 
 _CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (slot INT PRIMARY KEY, sender INT NOT NULL, sent BYTEA NOT NULL)"
 
@@ -37,10 +41,26 @@ Notification = tuple[str, str]
 """Holds a channel and a payload."""
 
 
+class Message(NamedTuple):
+    """Holds a notification as the protocol sends it."""
+
+    commit_ts: int
+    channel: str
+    data: bytes
+
+
+class Batch(NamedTuple):
+    """Holds the notifications of one page of the feed, which take about `size` bytes."""
+
+    messages: list[Message]
+    channels: set[str]
+    size: int
+
+
 class Recipient(Protocol):
     user: User
 
-    def deliver(self, channel: str, commit_ts: int, message: bytes) -> None: ...
+    def deliver(self, batch: list[Message]) -> None: ...
     def end(self, error: Fatal) -> None: ...
 
 
@@ -53,21 +73,81 @@ def sending(sender: int, notifications: list[Notification]) -> list[Statement]:
     ]
 
 
+def _batch(page: Changes) -> Batch:
+    found = [
+        Message(each.commit_ts, channel, messages.notification(each.after["sender"], channel, payload))
+        for each in page.changes
+        if each.after is not None
+        for channel, payload in msgspec.json.decode(each.after["sent"])
+    ]
+    return Batch(found, {each.channel for each in found}, size_of(found))
+
+
+def size_of(found: list[Message]) -> int:
+    return sum([ENTRY_BYTES + len(each.data) for each in found])
+
+
+class _Audience:
+    """Serves the listeners of one user, in a task of its own."""
+
+    def __init__(self, user: User) -> None:
+        self.recipients: dict[str, set[Recipient]] = {}  # by channel
+        self._user, self._batches, self._behind_bytes = user, asyncio.Queue[Batch](), 0
+        self._tasks = [asyncio.create_task(work) for work in (self._deliver(), self._check_user())]
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def add(self, batch: Batch) -> None:
+        if self._behind_bytes > MOST_BEHIND_BYTES:
+            self.end(Fatal("this user's listeners cannot keep up with their channels; the connection ends", "54000"))
+        elif not self.recipients.keys().isdisjoint(batch.channels):
+            self._batches.put_nowait(batch)
+            self._behind_bytes += batch.size
+
+    def end(self, error: Fatal) -> None:
+        for recipient in set().union(*self.recipients.values()):
+            recipient.end(error)
+
+    async def _deliver(self) -> None:
+        while batch := await self._batches.get():
+            turn_ends = time.monotonic() + TURN_S
+            for recipient in set().union(*[self.recipients[it] for it in self.recipients.keys() & batch.channels]):
+                recipient.deliver(batch.messages)
+                if time.monotonic() > turn_ends:
+                    await asyncio.sleep(0)
+                    turn_ends = time.monotonic() + TURN_S
+            self._behind_bytes -= batch.size
+            await asyncio.sleep(0)
+
+    async def _check_user(self) -> None:
+        """A listener sends no statements, before which its rights would be checked."""
+        try:
+            while True:
+                await asyncio.sleep(CHECK_EVERY_S)
+                with suppress(StoreError):
+                    await self._user.check()
+        except Fatal as error:
+            self.end(error)
+
+
 class Hub:
     """Each server has one. `client` returns the server's own client. The coroutines raise StoreError."""
 
     def __init__(self, client: Callable[[], Cluster]) -> None:
         self._client = client
-        self._recipients: dict[str, dict[Recipient, None]] = {}  # by channel
-        self._has_table, self._creating = False, asyncio.Lock()
+        self._audiences: dict[User, _Audience] = {}
+        self._has_table = False
         self._following: asyncio.Task[None] | None = None
-        self._resolved, self._moved = 0, asyncio.Event()
 
     async def create_table(self) -> None:
-        async with self._creating:
-            if not self._has_table:
+        if not self._has_table:
+            try:
                 await self._client().submit(Request([Statement(_CREATE, of_program=True)]))
-                self._has_table = True
+            except StoreError as error:  # its outcome is not that of the user's statement
+                raise Unavailable(f"the table of notifications was not created, so nothing happened: {error}") from None
+            self._has_table = True
 
     async def now(self) -> int:
         """Returns a timestamp above all commits so far."""
@@ -75,42 +155,36 @@ class Hub:
 
     def add(self, channel: str, recipient: Recipient, since: int) -> None:
         """The recipient gets at least the notifications that are committed after this call. `since` is from `now`."""
-        self._recipients.setdefault(channel, {})[recipient] = None
+        if recipient.user not in self._audiences:
+            self._audiences[recipient.user] = _Audience(recipient.user)
+        self._audiences[recipient.user].recipients.setdefault(channel, set()).add(recipient)
         if self._following is None:
-            self._following = asyncio.create_task(self._follow(since))
+            self._following = asyncio.create_task(self._follow(str(since)))
 
     def remove(self, channel: str, recipient: Recipient) -> None:
-        del self._recipients[channel][recipient]
-        if not self._recipients[channel]:
-            del self._recipients[channel]
-        if not self._recipients and self._following is not None:
+        recipients = self._audiences[recipient.user].recipients
+        recipients[channel].remove(recipient)
+        if not recipients[channel]:
+            del recipients[channel]
+        if not recipients:
+            self._audiences.pop(recipient.user).close()
+        if not self._audiences and self._following is not None:
             self._following.cancel()
             self._following = None
 
-    async def wait_for(self, commit_ts: int) -> None:
-        """Waits until that commit is delivered, or for a second."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HEARTBEAT_S):
-                while self._resolved < commit_ts:
-                    await self._moved.wait()
-
-    async def _follow(self, since: int) -> None:
-        checking, position = asyncio.create_task(self._check_users()), str(since)
+    async def _follow(self, position: str) -> None:
         try:
             while True:
                 page = await self._next(position)
-                await self._deliver(page)
-                position, self._resolved = page.position, page.resolved
-                self._moved.set()
-                self._moved.clear()
+                position, batch = page.position, _batch(page)
+                for audience in list(self._audiences.values()):
+                    audience.add(batch)
         except Exception as error:
             if not isinstance(error, StoreError):
                 log.exception("the delivery of notifications ends because of a bug")
             self._has_table = False
-            for recipient in self._everyone():
-                recipient.end(Fatal(f"notifications may be lost, so the connection ends: {error}", "57P01"))
-        finally:
-            checking.cancel()
+            for audience in list(self._audiences.values()):
+                audience.end(Fatal(f"notifications may be lost, so the connection ends: {error}", "57P01"))
 
     async def _next(self, position: str) -> Changes:
         while True:
@@ -120,29 +194,3 @@ class Hub:
                 if not error.info.retryable:
                     raise
             await asyncio.sleep(RETRY_S)
-
-    async def _deliver(self, page: Changes) -> None:
-        count = 0
-        for commit_ts, row in [(each.commit_ts, each.after) for each in page.changes if each.after]:
-            for channel, payload in msgspec.json.decode(row["sent"], type=list[Notification]):
-                recipients = list(self._recipients.get(channel, ()))
-                message = messages.notification(row["sender"], channel, payload)
-                for recipient in recipients:
-                    recipient.deliver(channel, commit_ts, message)
-                if (count := count + 1 + len(recipients)) > TURN:
-                    count = 0
-                    await asyncio.sleep(0)
-
-    async def _check_users(self) -> None:
-        """A listener sends no statements, before which its rights would be checked."""
-        while True:
-            await asyncio.sleep(CHECK_EVERY_S)
-            for recipient in self._everyone():
-                try:
-                    with suppress(StoreError):
-                        await recipient.user.check()
-                except Fatal as error:
-                    recipient.end(error)
-
-    def _everyone(self) -> list[Recipient]:
-        return list({each: None for recipients in self._recipients.values() for each in recipients})

@@ -5,30 +5,32 @@ All three take effect when their transaction commits. A session gets notificatio
 
 from __future__ import annotations
 
-from collections import deque
+import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
 
-from nodes.errors import BadRequest, StoreError, TooLarge, TooManyRequests
+from nodes.errors import BadRequest, StoreError, TooLarge
 from nodes.requests import Column, Result
 from txstore.pgwire import listening, messages
+from txstore.pgwire import settings as names
 from txstore.pgwire.blocks import Order
 from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import OWN, Command, Words, split
 from txstore.pgwire.errors import Fatal, refusal
-from txstore.pgwire.listening import Hub
+from txstore.pgwire.listening import ENTRY_BYTES, Hub, Message
 from txstore.pgwire.rows import Rows
+from txstore.pgwire.settings import Settings
 from txstore.pgwire.transactions import Params, Transactions
-from txstore.pgwire.users import User
+from txstore.pgwire.users import MOST_KEPT_BYTES, User
 
 LISTEN, UNLISTEN, NOTIFY = "LISTEN", "UNLISTEN", "NOTIFY"
 NAME_BYTES, PAYLOAD_BYTES = 63, 7_999  # as in PostgreSQL
 MOST_ORDER_BYTES = 512 << 10  # in one transaction
 MOST_CHANNELS = 1_000
 MOST_QUEUED_BYTES = 16 << 20
-ENTRY_BYTES = 100  # the memory of an order or a queued message, besides its texts
+OWN_WAIT_S = 1.0
 
 
 class Call(NamedTuple):
@@ -59,12 +61,15 @@ def call_in(command: Command) -> Call | None:
 class Notifications:
     """`number` identifies the session as a sender. The coroutines raise StoreError."""
 
-    def __init__(self, user: User, number: int, channel: Channel, transactions: Transactions, hub: Hub) -> None:
-        self.user = user
-        self._number, self._channel, self._transactions, self._hub = number, channel, transactions, hub
+    def __init__(
+        self, user: User, number: int, channel: Channel, settings: Settings, transactions: Transactions, hub: Hub
+    ) -> None:
+        self.user, self._number, self._channel = user, number, channel
+        self._settings, self._transactions, self._hub = settings, transactions, hub
         self._since: dict[str, int] = {}  # the timestamp from which it listens, by channel
-        self._queue: deque[tuple[str, bytes]] = deque()
-        self._queued_bytes = 0
+        self._queue: list[Message] = []
+        self._queued_bytes = self._order_bytes = self._heard_ts = 0
+        self._has_heard = asyncio.Event()
         self._is_idle = self._is_stopped = False
         channel.on_drained = self._send_queued
 
@@ -82,6 +87,8 @@ class Notifications:
             raise refusal("22023", "payload string too long")
         if verb == NOTIFY:
             self._transactions.require_writer()
+        if verb == NOTIFY and self._settings[names.KEY]:
+            raise refusal("0A000", f"{names.KEY} does not apply to a transaction that notifies")
         if verb != UNLISTEN:
             await self._hub.create_table()
         orders = self._transactions.enter().orders
@@ -89,6 +96,9 @@ class Notifications:
         if size > MOST_ORDER_BYTES:
             words = f"the notifications of a transaction have at most {MOST_ORDER_BYTES >> 10} KiB"
             raise TooLarge(f"{words}, of which each takes {ENTRY_BYTES} bytes besides its text: use a change feed")
+        if verb != UNLISTEN:
+            self.user.reserve(size - self._order_bytes)
+            self._order_bytes = size
         orders.append(Order(verb, channel, payload, size))
 
     async def run(self, call: Call, params: Params) -> Rows:
@@ -120,8 +130,19 @@ class Notifications:
             raise
         self._listen(after)
         if any(channel in after for channel, _ in sent):
-            await self._hub.wait_for(block.commit_ts)  # PostgreSQL delivers these before it is ready again
+            await self._wait_for_own(block.commit_ts)
         return True
+
+    async def _wait_for_own(self, commit_ts: int) -> None:
+        """PostgreSQL delivers a session's own notifications before it is ready again."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(OWN_WAIT_S):
+                while self._heard_ts < commit_ts:
+                    self._has_heard.clear()
+                    await self._has_heard.wait()
+
+    def end_block(self) -> None:
+        self.user.kept_bytes, self._order_bytes = self.user.kept_bytes - self._order_bytes, 0
 
     async def _channels_after(self, orders: list[Order]) -> dict[str, int]:
         found, now = dict(self._since), 0
@@ -129,8 +150,10 @@ class Notifications:
             if verb == LISTEN:
                 now = now or await self._hub.now()
                 found[channel] = self._since.get(channel, now)
+            elif verb == UNLISTEN and channel:
+                found.pop(channel, 0)
             elif verb == UNLISTEN:
-                found = {name: since for name, since in found.items() if channel not in ("", name)}
+                found.clear()
         if len(found) > MOST_CHANNELS:
             raise TooLarge(f"a session listens on at most {MOST_CHANNELS} channels")
         return found
@@ -139,8 +162,8 @@ class Notifications:
         """Stops listening for good."""
         self._is_stopped = True
         self._listen({})
-        self.user.kept_bytes, self._queued_bytes = self.user.kept_bytes - self._queued_bytes, 0
-        self._queue.clear()
+        self.end_block()
+        self._take_queued()
 
     def _listen(self, since: dict[str, int]) -> None:
         since = {} if self._is_stopped else since
@@ -158,27 +181,27 @@ class Notifications:
         self._is_idle = is_idle
         self._send_queued()
 
-    def deliver(self, channel: str, commit_ts: int, message: bytes) -> None:
-        if commit_ts <= self._since.get(channel, commit_ts):
-            return
-        try:
-            if self._queued_bytes > MOST_QUEUED_BYTES:
-                raise TooManyRequests(f"this session has over {MOST_QUEUED_BYTES >> 20} MiB of them")
-            self.user.reserve(ENTRY_BYTES + len(message))
-        except TooManyRequests as error:
-            self.end(Fatal(f"too many notifications are unread, so the connection ends: {error}", "54000"))
-            return
-        self._queue.append((channel, message))
-        self._queued_bytes += ENTRY_BYTES + len(message)
+    def deliver(self, batch: list[Message]) -> None:
+        since = self._since
+        wanted = [each for each in batch if each.commit_ts > since.get(each.channel, each.commit_ts)]
+        size, self._heard_ts = listening.size_of(wanted), batch[-1].commit_ts
+        self._has_heard.set()
+        self._queue += wanted
+        self._queued_bytes += size
+        self.user.kept_bytes += size
         self._send_queued()
+        if self._queue and (self._queued_bytes > MOST_QUEUED_BYTES or self.user.kept_bytes > MOST_KEPT_BYTES):
+            words = "too many notifications are unread, or this user's other sessions have used up its memory"
+            self.end(Fatal(f"{words}; the connection ends", "54000"))
 
     def _send_queued(self) -> None:
-        while self._queue and self._is_idle and self._channel.has_room:
-            channel, message = self._queue.popleft()
-            self._queued_bytes -= ENTRY_BYTES + len(message)
-            self.user.kept_bytes -= ENTRY_BYTES + len(message)
-            if channel in self._since:
-                self._channel.send_now(message)
+        if self._queue and self._is_idle and self._channel.has_room:
+            self._channel.send_now(b"".join([each.data for each in self._take_queued() if each.channel in self._since]))
+
+    def _take_queued(self) -> list[Message]:
+        queue, self._queue = self._queue, []
+        self.user.kept_bytes, self._queued_bytes = self.user.kept_bytes - self._queued_bytes, 0
+        return queue
 
     def end(self, error: Fatal) -> None:
         self._channel.send(messages.error(error.fields))

@@ -35,7 +35,7 @@ class Session:
         self.transactions = Transactions(
             user, self.settings, client, locks, lambda *it: channel.send(messages.notice(*it))
         )
-        self.notifications = notifications.Notifications(user, number, channel, self.transactions, hub)
+        self.notifications = notifications.Notifications(user, number, channel, self.settings, self.transactions, hub)
         self.statements, self.portals = Kept[Prepared](user), Kept[Portal](user)
         self._message_bytes = 0
 
@@ -125,6 +125,7 @@ class Session:
             else:
                 await self.transactions.roll_back()
         finally:
+            self.notifications.end_block()
             for name, portal in self.portals:
                 if not portal.is_held or (portal.is_new and not is_committed):
                     self.portals.drop(name)

@@ -13,9 +13,11 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
+from nodes import ids
 from nodes.errors import BadRequest, TooManyRequests
 from txstore.web.answers import Answer, problem
 from txstore.web.connections import Connection
@@ -24,7 +26,8 @@ from txstore.web.tails import Event, Tail
 
 PATH = "/api/v1/changes/"
 HEADERS = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
-CHECK_EVERY_S, RETRY_S = 30.0, 1.0
+CHECK_EVERY_S, RETRY_S, HESITATES_S = 30.0, 1.0, 0.5
+TAIL_BEHIND = timedelta(seconds=15)  # a stream does not wait for a tail that is further behind
 TABLES_OF_ONE_USER, REQUESTS_OF_ONE_USER = 16, 4
 SENT_AT_ONCE = 64 << 10
 
@@ -82,15 +85,23 @@ class Streams:
     async def serve(self, scope: Any, user: int, first: Answer, ask: Ask, send: Callable[..., Any]) -> None:
         """Sends the first page and all later ones, until the caller disconnects or an error ends the stream."""
         table, share = scope["path"].removeprefix(PATH), self._shares.setdefault(user, _Share())
-        stream = _Stream(scope, self._limits, share.requests, ask, send)
+        stream = _Stream(scope, self._limits, share.requests, ask, send, Event.of(first.body))
+        del first  # it may have megabytes
         share.tables[table] += 1
+        self._count(table)
         try:
-            await stream.run(Event.of(first.body), lambda last: self._tail(table, user, last))
+            await stream.run(lambda last: self._tail(table, user, last))
         finally:
             share.tables -= Counter([table])
             if not share.tables:
                 del self._shares[user]
-            if table in self._tails and not any(table in each.tables for each in self._shares.values()):
+            self._count(table)
+
+    def _count(self, table: str) -> None:
+        """Tells the table's tail how many streams it has, and ends it with the last one."""
+        if (tail := self._tails.get(table)) is not None:
+            tail.streams = sum(each.tables[table] for each in self._shares.values())
+            if not tail.streams:
                 self._tails.pop(table).end()
 
     def _tail(self, table: str, user: int, last: Event) -> Tail | None:
@@ -100,34 +111,33 @@ class Streams:
             return None
         if table not in self._tails and not last.has_more:
             self._tails[table] = Tail(table, user, last)
+            self._count(table)
         return self._tails.get(table)
 
 
 class _Ended(Exception):
-    """The caller has disconnected, or the server is stopping."""
+    """The caller has disconnected, the server is stopping, or an error was sent."""
 
 
 class _Stream:
-    """While it does not ask Django, it is the connection's `job`."""
+    """While it does not ask Django, it is the connection's `job`. `_last` loses its data once that is sent."""
 
     def __init__(
-        self, scope: Any, limits: Limits, requests: asyncio.Semaphore, ask: Ask, send: Callable[..., Any]
+        self, scope: Any, limits: Limits, requests: asyncio.Semaphore, ask: Ask, send: Callable[..., Any], first: Event
     ) -> None:
         self._scope, self._limits, self._requests, self._ask, self._send = scope, limits, requests, ask, send
         self._connection: Connection = scope["state"]["connection"]
-        self._checked_at, self._sending_since = time.monotonic(), 0.0
+        self._last, self._checked_at, self._sending_since = first, time.monotonic(), 0.0
 
-    async def run(self, last: Event, tail_for: Callable[[Event], Tail | None]) -> None:
+    async def run(self, tail_for: Callable[[Event], Tail | None]) -> None:
         self._connection.is_streaming = True
         self._connection.begin(self)
         await self._send({"type": "http.response.start", "status": 200, "headers": HEADERS})
         with suppress(_Ended):
-            await self._write(last.data)
-            while isinstance(found := await self._next(last, tail_for(last)), Event):
-                if found is not last:
-                    await self._write(found.data)
-                last = found
-            await self._write(b"event: error\ndata: %s\n\n" % found.body)
+            while True:
+                await self._write(self._last.data)
+                self._last = self._last._replace(data=b"")
+                await self._advance(tail_for(self._last))
         self._connection.is_streaming = False
         self._connection.job = None
         if self._connection.transport.is_closing():
@@ -136,36 +146,41 @@ class _Stream:
             await self._send({"type": "http.response.body", "body": b""})
             self._connection.transport.close()
 
-    async def _next(self, last: Event, tail: Tail | None) -> Event | Answer:
-        """Returns the event after `last`, or `last` itself if it should be asked again, or a lasting error."""
+    async def _advance(self, tail: Tail | None) -> None:
+        """Moves on to the next event, or waits a little."""
+        last = self._last
         if self._connection.transport.is_closing():
             raise _Ended
         if time.monotonic() > self._checked_at + CHECK_EVERY_S:
-            return await self._page(last, until=last.resolved)
-        if tail is None:
-            return await self._page(last)
-        if last.position in tail.events:
-            return tail.events[last.position]
-        if last.resolved < tail.resolved:
-            return await self._page(last, until=tail.resolved)
-        await tail.wait()
-        return last
+            await self._read_page(until=last.resolved)
+        elif tail is None:
+            await self._read_page()
+        elif last.position in tail.events:
+            self._last = tail.events[last.position]
+        elif last.resolved < tail.resolved:
+            await self._read_page(until=tail.resolved)
+        elif ids.time_at(last.resolved) - ids.time_at(tail.resolved) > TAIL_BEHIND:
+            await asyncio.sleep(0 if last.has_more else RETRY_S)
+            await self._read_page()
+        else:
+            await tail.wait()
 
-    async def _page(self, last: Event, **query: int) -> Event | Answer:
+    async def _read_page(self, **query: int) -> None:
         async with self._requests:
-            is_open = not self._connection.transport.is_closing()
-            answer = await self._ask(_with_query(self._scope, {"after": last.position, **query})) if is_open else None
+            scope = _with_query(self._scope, {"after": self._last.position, **query})
+            answer = None if self._connection.transport.is_closing() else await self._ask(scope)
         if answer is None:
             raise _Ended
         self._connection.begin(self)
         if answer.status in (429, 503):
             await self._write(b": the changes are unavailable at the moment\n\n")
             await asyncio.sleep(RETRY_S)
-            return last
-        if answer.status != 200:
-            return answer
-        self._checked_at, event = time.monotonic(), Event.of(answer.body)
-        return last if event.position == last.position else event
+        elif answer.status != 200:
+            await self._write(b"event: error\ndata: %s\n\n" % answer.body)
+            raise _Ended
+        else:
+            self._checked_at, event = time.monotonic(), Event.of(answer.body)
+            self._last = self._last if event.position == self._last.position else event
 
     async def _write(self, data: bytes) -> None:
         for at in range(0, len(data), SENT_AT_ONCE):
@@ -173,10 +188,14 @@ class _Stream:
                 raise _Ended
             self._sending_since = time.monotonic()
             await self._send({"type": "http.response.body", "body": data[at : at + SENT_AT_ONCE], "more_body": True})
+            await asyncio.sleep(0)
         self._sending_since = 0.0
-        await asyncio.sleep(0)
+        self._connection.held = 0
 
     def check(self, now: float) -> None:
+        """The event of a reader that hesitates counts against the server's memory."""
+        if self._sending_since and now > self._sending_since + HESITATES_S:
+            self._connection.held = len(self._last.data)
         if self._sending_since and now > self._sending_since + self._limits.idle_s:
             self._connection.end()
 

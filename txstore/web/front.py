@@ -93,7 +93,9 @@ class Front:
         metrics.count_answer(answer.status, time.monotonic() - began)
         connection.answered(len(answer.body), caller.name, caller.is_known)
         if is_stream and answer.status == 200:
-            await self._streams.serve(scope, caller.user, answer, partial(self._ask_again, caller), send)
+            streaming = self._streams.serve(scope, caller.user, answer, partial(self._ask_again, caller), send)
+            del answer  # the stream may last for days
+            await streaming
             return
         await send({"type": "http.response.start", "status": answer.status, "headers": answer.headers})
         await send({"type": "http.response.body", "body": answer.body})

@@ -20,6 +20,7 @@ from txstore import store
 
 KEPT_EVENTS, KEPT_BYTES = 1_000, 4 << 20
 RESTS = 9  # after a page, the thread rests this many times as long as it has worked
+STREAM_S = 0.0003  # and this long for each stream, which is several times what sending an event takes
 
 
 class Event(NamedTuple):
@@ -49,11 +50,12 @@ _decode = msgspec.json.Decoder(_Page, strict=False).decode
 
 class Tail:
     """Reads in a thread of its own, from the end of the event `last` on and on behalf of `user`. It `is_over` after an
-    error, which each stream then meets in a request of its own. Only the event loop uses its attributes."""
+    error, which each stream then meets in a request of its own. Only the event loop changes its attributes."""
 
     def __init__(self, table: str, user: int, last: Event) -> None:
         self.events: dict[str, Event] = {}  # by the position at which they begin
         self.resolved = last.resolved
+        self.streams = 0
         self.is_over = False
         self._bytes, self._moved = 0, asyncio.Event()
         arguments = (asyncio.get_running_loop(), table, user, last.position)
@@ -100,5 +102,5 @@ class Tail:
             return position
         if page.position != position:
             loop.call_soon_threadsafe(self._add, position, Event.of(msgspec.json.encode(page_to_json(page))))
-        time.sleep(max(GATHER_S, RESTS * (time.thread_time() - begun)))
+        time.sleep(max(GATHER_S, STREAM_S * self.streams, RESTS * (time.thread_time() - begun)))
         return page.position

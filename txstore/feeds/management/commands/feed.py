@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hmac
 import os
+import re
 import signal
 from contextlib import suppress
 from functools import partial
 from typing import Any
-from urllib.parse import urlsplit
 
 import msgspec
 from django.core.management.base import BaseCommand, CommandError, CommandParser
@@ -37,8 +37,8 @@ class Command(BaseCommand):
 
     def handle(self, *, name: str, table: str, webhook: str | None, move_to: str | None, **_: Any) -> None:
         subscription = Subscription(name, table)
-        if webhook is not None and (urlsplit(webhook).scheme not in ("http", "https") or not urlsplit(webhook).netloc):
-            raise CommandError("--webhook takes a URL that begins with http:// or https://.")
+        if webhook is not None and not re.fullmatch(r"https?://[^/?#@\s]+([/?]\S*)?", webhook):
+            raise CommandError("--webhook takes a URL that begins with http:// or https://, without a user's name.")
         if webhook is None and move_to is None and not changed.has_listeners(Subscription):
             raise CommandError("Nobody would get the changes: give --webhook, or connect to txstore.feeds.changed.")
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # releases the lock, so that another goes on at once
