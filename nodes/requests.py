@@ -45,10 +45,15 @@ def are_values(values: Collection[Any]) -> bool:
 
 class Page(msgspec.Struct, array_like=True, frozen=True):
     """Asks for the part of a SELECT's result that about `rows` rows of its table give. `after` is the `next` of the
-    previous part, which must have been read at the same timestamp."""
+    previous part, which must have been read at the same timestamp. With a `shard`, only that shard's rows of the table
+    count, and the last part has SHARD_ENDS as its `next`, unlike the answer of an older node, which ignores pages."""
 
     rows: int
     after: bytes = b""
+    shard: str = ""
+
+
+SHARD_ENDS = b"\0"
 
 
 class Statement(msgspec.Struct, array_like=True):

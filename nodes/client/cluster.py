@@ -115,12 +115,18 @@ class Cluster:
         return run(self._calls.run(work, timeout=timeout, fence=fence))
 
     def stream(
-        self, sql: str, params: Params = (), page_rows: int = PAGE_ROWS, timeout: float | None = None, as_of: Past = ""
+        self,
+        sql: str,
+        params: Params = (),
+        page_rows: int = PAGE_ROWS,
+        timeout: float | None = None,
+        as_of: Past = "",
+        shard: str = "",
     ) -> Iterator[list[Value]]:
         """See `Calls.stream`."""
         page = None
         while page is None or page.next:
-            page = self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of)
+            page = self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of, shard)
             yield from page
 
     def watch_leader(self, name: str, timeout: float | None = None) -> Iterator[Claim | None]:

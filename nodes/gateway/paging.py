@@ -10,7 +10,7 @@ from nodes.errors import TooLarge
 from nodes.gateway.gathering import GROWTH, Gathering
 from nodes.gateway.shard_reads import Fetched, Piece
 from nodes.mirror.evaluation import Evaluated
-from nodes.requests import MOST_PAGE_ROWS, Result
+from nodes.requests import MOST_PAGE_ROWS, SHARD_ENDS, Result
 from nodes.sql.gather.pages import Cursor, NextRows, read_cursor
 from nodes.sql.gather.steps import Locate
 from nodes.sql.plan import Stored
@@ -26,7 +26,7 @@ class Paging(Gathering):
         self._stream, self._table = stream, self._plan.tables[self._plan.scans[stream.scan].table].table
         self._last: list[Any] = []
         self._rows = min(max(page.rows, 1), MOST_PAGE_ROWS)
-        self._may_use_index = True
+        self._shard, self._may_use_index = page.shard, True
         if page.after:
             cursor = read_cursor(page.after, self._table, stream.order)
             self._last, self._rows = cursor.last, min(self._rows, 2 * cursor.rows)
@@ -45,16 +45,18 @@ class Paging(Gathering):
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([Piece("", 1, packed, None)])
         cursor = Cursor(self._table.id, stream.order, last, self._rows, self._call.values[-1])
-        empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else b"")
+        end = SHARD_ENDS if self._shard else b""
+        empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else end)
         return await self._evaluate(scans, is_last=True, earlier=msgspec.msgpack.encode(empty))
 
     @property
     def _on_each_shard(self) -> int:
-        return max(1, self._rows // self._asker.shards)
+        return self._rows if self._shard else max(1, self._rows // self._asker.shards)
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> Locate:
         locate = super()._locate(at, found)
         if at == self._stream.scan:
             locate.order, locate.limit, locate.last = self._stream.order, self._on_each_shard, self._last
             locate.stored = locate.stored if self._may_use_index else Stored(self._table)
+            locate.shard = self._shard
         return locate

@@ -10,7 +10,7 @@ from nodes.errors import BadRequest, NotSupported, StoreError, fault
 from nodes.requests import Statement
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
-from nodes.sql.gather.pages import wrong_cursor
+from nodes.sql.gather.pages import check_shard, wrong_cursor
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import TableDef
 from nodes.sql.text import DDL, style_of
@@ -113,6 +113,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us, statement.as_text)
     bound.as_text, bound.is_qualified = statement.as_text, statement.is_qualified
     bound.from_json = statement.from_json and not statement.as_text
+    if statement.page is not None and statement.page.shard:
+        check_shard(statement.page.shard, shards, None if bound.call is None else bound.call.plan)
     if statement.page is not None and bound.call is not None and bound.call.plan.stream is not None:
         bound.call.page, bound.fragments = statement.page, {}
     elif statement.page is not None and statement.page.after:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import re
 from collections.abc import Iterator
 from random import Random
 from typing import Any
@@ -12,7 +13,9 @@ import msgspec
 import pytest
 
 from nodes.client import Cluster, aio
-from nodes.errors import BadRequest, TooLarge
+from nodes.client.pages import next_cursor
+from nodes.errors import BadRequest, NotFound, NotSupported, TooLarge
+from nodes.requests import Reply, Request, Result, Statement
 from tests.e2e.cluster import LocalCluster
 from tests.e2e.logs import faults
 
@@ -22,6 +25,7 @@ TABLES = (
     "visits (page TEXT, seconds INT)",
 )
 ORDERS = 150
+SHARDS = [f"s{number}" for number in range(1, 7)]
 SORTED = [
     "SELECT * FROM orders ORDER BY id DESC",
     "SELECT id FROM orders ORDER BY total, id",
@@ -91,6 +95,43 @@ def test_the_pages_add_up_to_the_result(client: Cluster, sql: str) -> None:
     found, arrange = pages(client, sql), sorted if sql in UNSORTED else list
     assert arrange(row for page in found for row in page) == arrange(map(repr, client.query(sql)))
     assert (len(found) == 1) == (sql in IN_ONE_PAGE)
+
+
+@pytest.mark.parametrize("sql", [*SORTED, *UNSORTED, "SELECT id FROM orders WHERE id IN (1, 2, 3)"])
+def test_the_parts_of_the_shards_add_up_to_the_result(client: Cluster, sql: str) -> None:
+    whole = list(map(repr, client.query(sql, timeout=60)))
+    parts = [list(map(repr, client.stream(sql, page_rows=20, timeout=60, shard=shard))) for shard in SHARDS]
+    assert sorted(row for part in parts for row in part) == sorted(whole)
+    assert max(map(len, parts)) < len(whole)
+    for part in parts if sql in SORTED else ():
+        rest = iter(whole)
+        assert all(row in rest for row in part), "a part keeps the order of the whole"
+
+
+def test_a_part_has_the_rows_that_its_shard_stores(client: Cluster) -> None:
+    for shard in SHARDS:
+        (id,), *_ = client.stream("SELECT id FROM orders", timeout=60, shard=shard)
+        plan = client.query(f"EXPLAIN SELECT * FROM orders WHERE id = {id}", timeout=60)
+        assert set(re.findall(r"\bs\d\b", str(plan[:]))) == {shard}
+
+
+def test_a_read_of_one_shard_is_refused_unless_it_gives_only_that_part(client: Cluster) -> None:
+    sql = "SELECT id FROM orders"
+    for whole in IN_ONE_PAGE:
+        with pytest.raises(NotSupported, match="cannot be split by shard"):
+            client.page(whole, timeout=60, shard="s1")
+    for shard in ("s0", "s7", "s01", "c1"):
+        with pytest.raises(NotFound, match="s1 to s6"):
+            client.page(sql, timeout=60, shard=shard)
+    cursor = client.page(sql, page_rows=1, timeout=60, shard="s1").next
+    for other in ("s2", ""):
+        with pytest.raises(BadRequest, match="another query, shard"):
+            client.page(sql, cursor=cursor, shard=other)
+
+
+def test_the_answer_of_a_node_that_ignores_the_shard_is_refused() -> None:
+    with pytest.raises(NotSupported, match="finish the upgrade"):
+        next_cursor(Request([Statement("SELECT id FROM orders")]), Reply("", "", 0, 1, [], [Result()]), "s1")
 
 
 def test_a_limit_follows_an_order_that_needs_no_sort(client: Cluster) -> None:

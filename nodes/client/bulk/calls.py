@@ -55,20 +55,31 @@ class BulkCalls(ABC):
         page_rows: int = PAGE_ROWS,
         timeout: float | None = None,
         as_of: Past = "",
+        shard: str = "",
     ) -> Rows:
         """Returns a part of a SELECT's result, which may be empty although more follow. Pass its `next` as `cursor`,
-        with the same query, until that is "". All pages read the snapshot of the first, or raise SnapshotTooOld."""
-        request = pages.ask_for_page(self._request([statement(sql, params)], timeout, as_of=as_of), page_rows, cursor)
-        reply = await self.submit(request)
-        return Rows(reply.results[0], reply.session_token, pages.next_cursor(request, reply))
+        with the same query, until that is "". All pages read the snapshot of the first, or raise SnapshotTooOld.
+
+        With a `shard`, such as "s1", the result is the part that this shard's rows of the paged table give. A query
+        that cannot be paged then raises NotSupported.
+        """
+        request = self._request([statement(sql, params)], timeout, as_of=as_of)
+        reply = await self.submit(pages.ask_for_page(request, page_rows, cursor, shard))
+        return Rows(reply.results[0], reply.session_token, pages.next_cursor(request, reply, shard))
 
     async def stream(
-        self, sql: str, params: Params = (), page_rows: int = PAGE_ROWS, timeout: float | None = None, as_of: Past = ""
+        self,
+        sql: str,
+        params: Params = (),
+        page_rows: int = PAGE_ROWS,
+        timeout: float | None = None,
+        as_of: Past = "",
+        shard: str = "",
     ) -> AsyncIterator[list[Value]]:
         """Yields the rows of all pages. It holds nothing on the nodes, so the caller may stop at any time."""
         page = None
         while page is None or page.next:
-            page = await self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of)
+            page = await self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of, shard)
             for row in page:
                 yield row
 
@@ -111,13 +122,14 @@ class BulkCalls(ABC):
         progress: Progress | None = None,
         timeout: float | None = None,
         as_of: Past = "",
+        shard: str = "",
     ) -> Unloaded:
         """Writes a table or a view to a file, as of one snapshot. A path gets its file only once that is complete."""
         format, layout = formats.format_of(format, _name_of(target)), await self._layout(table, timeout)
         sql, cursor, count = layout.selection(format), "", 0
         with _created(target) as file, closing(formats.writer(format, layout, file)) as writer:
             while True:
-                page = await self.page(sql, (), cursor, layout.page_rows, timeout, as_of)
+                page = await self.page(sql, (), cursor, layout.page_rows, timeout, as_of, shard)
                 is_written, as_of = writer.add(page[:]), page.session_token
                 cursor, count = (page.next, count + len(page)) if is_written else ("", 0)
                 if progress is not None:

@@ -3,7 +3,8 @@
 The plan names a scan whose rows give their results independently, and an order of them that ends with the primary key
 (`Stream`). A page is the statement's result for the next rows in that order, and its cursor names the last of them.
 
-*Invariant*: at one snapshot, the pages add up to the whole result, in the order of its ORDER BY.
+*Invariant*: at one snapshot, the pages add up to the whole result, in the order of its ORDER BY. So do the results
+of all shards, in no order, if the scan is restricted to one shard at a time.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from nodes.errors import BadRequest
+from nodes.errors import BadRequest, NotFound, NotSupported
 from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.gather import rows
 from nodes.sql.gather.rows import Packed
 from nodes.sql.gather.steps import sort_key
-from nodes.sql.plan import Order
-from nodes.sql.schema import BOOLEAN, BYTEA, ColumnDef, TableDef
+from nodes.sql.plan import Gathered, Order
+from nodes.sql.schema import BOOLEAN, BYTEA, CATALOG_TABLE, ColumnDef, TableDef
 from nodes.sql.values import doubles
 
 
@@ -33,6 +34,15 @@ class Cursor(msgspec.Struct, array_like=True):
     last: list[Any]
     rows: Annotated[int, msgspec.Meta(ge=1)]
     now_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 57)]
+
+
+def check_shard(shard: str, shards: int, plan: Gathered | None) -> None:
+    """Raises NotFound or NotSupported unless the result has a part that belongs to this shard."""
+    if shard not in [f"s{number}" for number in range(1, shards + 1)]:
+        raise NotFound(f"there is no shard {shard[:40]!r} with rows of tables: those are s1 to s{shards}")
+    if plan is None or plan.stream is None or plan.tables[plan.scans[plan.stream.scan].table].table.id == CATALOG_TABLE:
+        words = "this query cannot be split by shard: select the rows of a table, and combine them in your program"
+        raise NotSupported(words)
 
 
 def read_cursor(encoded: bytes, table: TableDef, order: list[Order]) -> Cursor:

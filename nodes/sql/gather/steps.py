@@ -26,7 +26,8 @@ VALUE_BYTES = 20  # the size that a value counts as
 
 class Locate(msgspec.Struct, array_like=True, tag="locate"):
     """Returns the Reading for a scan. `sources` has the table and the rows of each scan that restricts this one.
-    The last five fields are as in `Wanted`."""
+    The next five fields are as in `Wanted`. With a `shard`, it reads only there, and uses no index, because the
+    entries of an index are on other shards than their rows."""
 
     answer: ClassVar[Any] = Reading
 
@@ -41,6 +42,7 @@ class Locate(msgspec.Struct, array_like=True, tag="locate"):
     is_whole: bool = True
     after: dict[str, list[Any]] | None = None
     last: list[Any] | None = None
+    shard: str = ""
 
     @property
     def size(self) -> int:
@@ -57,7 +59,11 @@ class Locate(msgspec.Struct, array_like=True, tag="locate"):
         ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]
         wanted = Wanted(equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_whole, self.after)
         wanted.last = self.last
-        return reads.find(self.asker, self.stored, wanted)
+        if not self.shard:
+            return reads.find(self.asker, self.stored, wanted)
+        reading = reads.find(self.asker, Stored(self.stored.table), wanted)
+        reading.parts = {shard: fragments for shard, fragments in reading.parts.items() if shard == self.shard}
+        return reading
 
     def _values(self, equal: Equal) -> Sequence[Value] | None:
         """Returns None if the values are not known."""
