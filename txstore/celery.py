@@ -17,7 +17,7 @@ os.environ.setdefault("CELERY_SKIP_CHECKS", "1")
 
 app = Celery("txstore")
 app.config_from_object("django.conf:settings", namespace="CELERY")
-app.autodiscover_tasks(["monitoring", "txstore.operations", "txstore.backups", "txstore.services"])
+app.autodiscover_tasks(["monitoring", "txstore.operations", "txstore.backups", "txstore.services", "txstore.mapreduce"])
 
 
 @worker_init.connect

@@ -10,8 +10,8 @@ from nodes.requests import Definition
 from nodes.tokens import statements_of
 
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
-# These tables belong to the running cluster: its health checks, its locks, and its decisions for other databases.
-_OWN = ("txstore_canary", "txstore_decisions", "txstore_locks", "txstore_selfcheck_")
+# These tables belong to the running cluster: its health checks, locks, tasks, and decisions for other databases.
+_OWN = ("txstore_canary", "txstore_decisions", "txstore_locks", "txstore_map_tasks", "txstore_selfcheck_")
 MOST_STATEMENTS = 500  # in one request; a wide table may have more comments
 
 Requests = list[list[str]]
