@@ -25,12 +25,13 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 	gcc python3-dev prometheus prometheus-alertmanager
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
-	leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
+	analytics leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv packages
 
 help:
 	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
 	@echo "make compiled      compile the nodes for their next start; needs gcc and python3-dev"
 	@echo "make demo          run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
+	@echo "make analytics     compute over one snapshot of the running cluster with Arrow, MapReduce and Spark; installs Spark"
 	@echo "make test          run every test that CI runs, and install what they need"
 	@echo "make check         check style, types and house rules"
 	@echo "make sim           run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
@@ -65,6 +66,17 @@ compiled: venv
 # The demo uses the cluster that `make up` started on the same home.
 demo: venv
 	@$(PYTHON) manage.py demo $(ARGS)
+
+# So does this example. Spark has half a gigabyte, so it gets a folder of its own, and no other target needs it or Java.
+analytics: venv build/spark/installed
+	@command -v java >/dev/null || sh txstore/bootstrap.sh packages default-jre-headless
+	@PYTHONPATH=build/spark $(PYTHON) -m docs.examples.analytics --spark $(ARGS)
+
+build/spark/installed: docs/examples/analytics/requirements.txt | venv
+	@echo "Installing Spark into $(@D)"
+	@rm -rf $(@D)
+	@$(PYTHON) -m pip install --quiet --disable-pip-version-check --use-pep517 --no-deps --target $(@D) -r $<
+	@touch $@
 
 test: packages venv
 	@$(MAKE) --no-print-directory check

@@ -4,7 +4,7 @@
 #   bootstrap.sh python            name a missing Python or venv, change nothing
 #   bootstrap.sh venv              the above, then .venv with what requirements.txt pins, and then `postgres`
 #   bootstrap.sh postgres          put conda-forge's PostgreSQL for the nodes into .venv, if micromamba is installed
-#   bootstrap.sh packages NAME...  install the tests' Debian packages as root, or list the missing ones
+#   bootstrap.sh packages NAME...  install Debian packages as root, or list the missing ones
 #
 # The script prefers SYSTEM_PYTHON, and otherwise takes the first suitable Python on the PATH. A distribution builds
 # its Python with profile-guided optimization, which makes it a tenth faster than most local builds.
@@ -87,8 +87,8 @@ check_packages() {
     done
     [ -n "$missing" ] || return 0
     install="apt-get install --no-install-recommends$missing"
-    command -v apt-get >/dev/null || needs "The tests need Debian's packages:$missing." "$install"
-    [ "$(id -u)" = 0 ] || needs "The tests need packages that only root can install:$missing." "sudo $install"
+    command -v apt-get >/dev/null || needs "This command needs Debian's packages:$missing." "$install"
+    [ "$(id -u)" = 0 ] || needs "This command needs packages that only root can install:$missing." "sudo $install"
     install_packages
 }
 

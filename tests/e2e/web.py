@@ -116,12 +116,13 @@ class WebServer:
                 raise RuntimeError(f"the web server does not answer; see {self.log}")
             time.sleep(0.1)
 
-    def start_worker(self) -> None:
+    def start_worker(self) -> subprocess.Popen[bytes]:
         """Starts the Celery worker, which executes the operations requested over REST and in the admin."""
         celery = ["-m", "celery", "--app", "txstore.celery", "worker", "--pool=threads", "--without-gossip"]
         with self.log.with_name("worker").open("ab") as log:
             command = [*tied_to_us(), sys.executable, *celery, "--without-mingle"]
             self._worker = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
+        return self._worker
 
     def start_beat(self) -> None:
         """Starts Celery beat, which sends the periodic tasks to the worker."""
