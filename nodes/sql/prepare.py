@@ -6,11 +6,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from nodes.constants import COORDINATION_TABLES
 from nodes.errors import BadRequest, NotSupported, StoreError, fault
 from nodes.requests import Statement
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
-from nodes.sql.gather.pages import wrong_cursor
+from nodes.sql.gather.pages import check_shard, wrong_cursor
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import TableDef
 from nodes.sql.text import DDL, style_of
@@ -18,8 +19,6 @@ from nodes.sql.text import DDL, style_of
 KEPT = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
 contents. Everybody may read them."""
-NEVER_LOCKED = frozenset(("txstore_locks", "txstore_notifications", "txstore_feeds"))
-"""A user's lock on one of these tables would end all leases, or stop all notifications or subscriptions."""
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
@@ -114,6 +113,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us, statement.as_text)
     bound.as_text, bound.is_qualified = statement.as_text, statement.is_qualified
     bound.from_json = statement.from_json and not statement.as_text
+    if statement.page is not None and statement.page.shard:
+        check_shard(statement.page.shard, shards, None if bound.call is None else bound.call.plan)
     if statement.page is not None and bound.call is not None and bound.call.plan.stream is not None:
         bound.call.page, bound.fragments = statement.page, {}
     elif statement.page is not None and statement.page.after:
@@ -122,7 +123,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         if name.startswith(KEPT) and not statement.of_program:
             bound.kept = name
     for name, _, _ in binder.plan.entries:
-        if name in NEVER_LOCKED and not statement.of_program:
+        if name in COORDINATION_TABLES and not statement.of_program:
             bound.never_locked = name
     return bound
 
@@ -139,7 +140,7 @@ def permit(kept: str, user: int) -> None:
 
 
 def refuse_locks_on_own_tables(bounds: list[Bound], user: int) -> None:
-    """Call it for statements that take locks. Raises NotSupported if a user's statement reads one of NEVER_LOCKED."""
+    """Call it for statements that take locks. Raises NotSupported if a user reads one of COORDINATION_TABLES."""
     for number, bound in enumerate(bounds):
         if user and bound.never_locked:
             words = f"a read of {bound.never_locked} that takes locks, because it would stop everybody else"

@@ -6,6 +6,8 @@ from typing import Any
 
 from django.db.backends.postgresql import introspection
 
+from nodes.constants import COORDINATION_TABLES
+
 # The store's results do not tell the lengths of their types, so these come from the catalog.
 _LENGTHS = """SELECT attname, information_schema._pg_char_max_length(atttypid, atttypmod),
     CASE WHEN atttypid = 'numeric'::regtype THEN information_schema._pg_numeric_precision(atttypid, atttypmod) END,
@@ -14,7 +16,7 @@ FROM pg_attribute WHERE attrelid = %s::text::regclass AND attnum > 0 AND NOT att
 
 
 class DatabaseIntrospection(introspection.DatabaseIntrospection):
-    ignored_tables = ["txstore_feeds", "txstore_locks", "txstore_notifications", "txstore_tables"]
+    ignored_tables = ["txstore_tables", *COORDINATION_TABLES]
 
     def get_table_description(self, cursor: Any, table_name: str) -> list[introspection.FieldInfo]:
         fields = super().get_table_description(cursor, table_name)
