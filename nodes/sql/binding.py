@@ -124,7 +124,7 @@ class ByKey:
     locks. `named` is as in `Keys`; if it does not cover the shard key, the statement goes to every shard.
     """
 
-    __slots__ = ("every_shard", "intention", "keys", "mode", "none", "parts", "point", "single", "table")
+    __slots__ = ("every_shard", "intention", "is_narrow", "keys", "mode", "none", "parts", "point", "single", "table")
 
     def __init__(self, table: TableDef, route: Route) -> None:
         named, depth, parts, intention, mode = route.named, route.depth, route.parts, route.intention, route.mode
@@ -133,6 +133,7 @@ class ByKey:
         self.keys = Keys(table, named, depth)
         self.parts = parts
         self.single = [part[0] for part in parts] if all(len(part) == 1 for part in parts) else None
+        self.is_narrow = depth > 0 and self.single is not None and not self.every_shard
         self.intention, self.mode = intention, mode
         self.none = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
         self.table = self.none if depth else Lock(table.id, b"", mode)
@@ -163,7 +164,7 @@ class OneShard:
     """Routes to a fixed shard: the system shard for catalog tables, or any shard for a SELECT without a table."""
 
     __slots__ = ("shard", "locks")
-    point = False
+    point = is_narrow = False
 
     def __init__(self, shard: int, locks: list[Lock]) -> None:
         self.shard = shard
@@ -209,9 +210,11 @@ class SearchBinder:
     def _fragment(self, number: int, texts: Texts, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
         sql, point = texts.current, self.route.point
         snapshot = texts.snapshot if rows is None else ""
-        return Fragment(
+        fragment = Fragment(
             number, sql, values, self._tables, locks, self._writes, snapshot, None, -1, -1, point, rows, texts.condition
         )
+        fragment.is_narrow = self.route.is_narrow
+        return fragment
 
 
 def _bounds(positions: tuple[int, int], pool: list[Value]) -> tuple[int, int]:

@@ -1,7 +1,7 @@
 """A shard's leader evaluates a transaction's statements once it holds their planned locks.
 
-Statements that use full keys are tried on the event loop, for a few milliseconds at most. A helper process evaluates
-all others, so heartbeats and other transactions continue meanwhile.
+Statements that use full keys or one key prefix are tried on the event loop, for a few milliseconds at most. A helper
+process evaluates all others, so heartbeats and other transactions continue meanwhile.
 
 *Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. (SKIP LOCKED is the exception;
 see row_locks.py.) Ending a transaction stops its helper and discards the answer (`Active.move`).

@@ -1,8 +1,8 @@
 """A replica reads its own store at a timestamp, and sends the rows to the gateway.
 
 The leader reads when snapshots.py allows it. Any replica may read at a timestamp that is *closed* as of a slot that it
-has applied, because the log up to that slot contains every commit at or below the timestamp. Reads by full keys run at
-once on the event loop, so they never queue behind a long read. A helper process runs all others.
+has applied, because the log up to that slot contains every commit at or below the timestamp. Reads by keys are tried
+at once on the event loop, so they do not queue behind a long read. A helper process runs all others.
 
 *Invariants*: a read uses the table definition that was valid at its timestamp. A read with another definition, or below
 the horizon (`SnapshotTooOld`), is refused, and is never answered with rows missing.
