@@ -81,14 +81,14 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 	@touch $@
 
 test: packages venv
-	@$(MAKE) --no-print-directory check
 ifeq ($(strip $(ARGS)),)
-	@$(MAKE) --no-print-directory compiled
+	@$(MAKE) --no-print-directory --jobs=2 check compiled
 	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile $(addprefix --ignore=,$(ALONE) $(CORES)); most=$$?; \
 	log=$$(mktemp); nice -n 19 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
 	$(PYTHON) -m pytest $(ALONE); alone=$$?; \
 	echo "beside them, $(CORES):"; wait $$cores; cores=$$?; cat $$log; rm $$log; exit $$((most | alone | cores))
 else
+	@$(MAKE) --no-print-directory check
 	$(PYTHON) -m pytest $(ARGS)
 endif
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 import msgspec
 
 MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own frame
-COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
-"""Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
 
 
 class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -6,6 +6,8 @@ import msgspec
 
 from nodes import ids
 
+COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
+"""Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
 CANARY_TABLE = "txstore_canary"
 MAKE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"

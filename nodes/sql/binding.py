@@ -164,7 +164,8 @@ class OneShard:
     """Routes to a fixed shard: the system shard for catalog tables, or any shard for a SELECT without a table."""
 
     __slots__ = ("shard", "locks")
-    point = is_narrow = False
+    point = False
+    is_narrow = False
 
     def __init__(self, shard: int, locks: list[Lock]) -> None:
         self.shard = shard

@@ -6,7 +6,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from nodes.constants import COORDINATION_TABLES
 from nodes.errors import BadRequest, NotSupported, StoreError, fault
 from nodes.requests import Statement
 from nodes.sql.binding import Binder
@@ -15,6 +14,7 @@ from nodes.sql.gather.pages import check_shard, wrong_cursor
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import TableDef
 from nodes.sql.text import DDL, style_of
+from nodes.workload import COORDINATION_TABLES
 
 KEPT = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the

@@ -123,7 +123,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder, served(Path(folder, "home")) as nodes:
         pause_holders(nodes, options.pauses)
         print(f"No holder wrote after any of {options.pauses} pauses.")
-        WebServer(nodes).manage("prepare")
+        WebServer(nodes).prepare()
         gaps = kill_beats(nodes, options.kills)
     print(f"With {options.kills} kills, a check was sent every {min(gaps):.1f} to {max(gaps):.1f} s.")
     return 0 if min(gaps) > 1 and max(gaps) <= 2 * CHECK_EVERY_S else 1

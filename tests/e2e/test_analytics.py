@@ -30,7 +30,7 @@ class Site:
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.front = WebServer(cluster)
-        self.front.manage("prepare", timeout=PATIENCE_S)
+        self.front.prepare()
         self.worker = self.front.start_worker()
         self._environment = {**os.environ, "TXSTORE_HOME": str(cluster.directory)}
 

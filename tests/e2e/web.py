@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import http.client
 import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -77,6 +79,16 @@ class RestClient:
             self._connection = None
 
 
+@functools.cache
+def _migrated_database() -> bytes:
+    with tempfile.TemporaryDirectory() as directory:
+        home = Home(Path(directory))
+        environment = {name: value for name, value in os.environ.items() if name != "DATABASE_URL"}
+        environment |= {"DJANGO_SETTINGS_MODULE": "txstore.settings", "TXSTORE_HOME": directory}
+        subprocess.run([sys.executable, ROOT / "manage.py", "migrate", "--verbosity=0"], env=environment, check=True)
+        return home.database_file.read_bytes()
+
+
 class WebServer:
     """Runs the web server on the cluster's home. `settings` are environment variables."""
 
@@ -104,9 +116,16 @@ class WebServer:
         assert ended.returncode == 0, ended
         return ended.stdout
 
+    def prepare(self) -> None:
+        """Runs `manage.py prepare`. A new home starts from a migrated copy, which saves seconds in each test."""
+        file = Home(Path(self._environment["TXSTORE_HOME"])).database_file
+        if not self._environment.get("DATABASE_URL") and not file.exists():
+            file.write_bytes(_migrated_database())
+        self.manage("prepare")
+
     def start(self, timeout: float = 30) -> None:
         """Prepares Django's database, starts the server and waits until it answers."""
-        self.manage("prepare")
+        self.prepare()
         with self.log.open("ab") as log:
             command = [*tied_to_us(), sys.executable, "-m", "txstore.web"]
             self._process = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)

@@ -75,6 +75,6 @@ class SqlServer:
 def site(directory: Path, **shape: Any) -> Iterator[SqlServer]:
     with served(directory, **shape) as cluster:
         server = SqlServer(cluster)
-        server.web.manage("prepare")
+        server.web.prepare()
         with server:
             yield server

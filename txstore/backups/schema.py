@@ -6,9 +6,9 @@ from graphlib import TopologicalSorter
 
 from psycopg.sql import Identifier
 
-from nodes.constants import COORDINATION_TABLES
 from nodes.requests import Definition
 from nodes.tokens import statements_of
+from nodes.workload import COORDINATION_TABLES
 
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
