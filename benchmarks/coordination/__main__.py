@@ -76,6 +76,8 @@ def compare(connect: dict[str, Callable[[], Client]], rounds: int, count: int) -
             if number:
                 locks[name] += times
                 notifications[name] += delays
+    for client in clients.values():
+        client.close()
     _show("p50 of a notification", notifications, 50)
     ratios = [_show("p50 of lock and release", locks, 50), _show("p99 of a notification", notifications, 99)]
     print("met" if max(ratios) <= BAR else "MISSED", f"the last two are at most {BAR} x etcd's")

@@ -32,6 +32,7 @@ class Client(Protocol):
     def lock_and_release(self) -> None: ...
     def write(self, key: int) -> None: ...
     def notify(self, text: str) -> None: ...
+    def close(self) -> None: ...
     def listen(self, heard: Heard) -> None:
         """Calls `heard` from another thread."""
 
@@ -56,6 +57,10 @@ class Txstore:
         listener.execute("LISTEN measured")
         _in_background(lambda: [heard(each.payload) for each in listener.notifies()], psycopg.OperationalError)
 
+    def close(self) -> None:
+        self._cluster.close()
+        self._sender.close()
+
 
 def _field(number: int, value: bytes) -> bytes:
     """Encodes a short field of a protocol buffer."""
@@ -67,6 +72,7 @@ class Etcd:
 
     def __init__(self, port: int) -> None:
         self._channel = grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_http_proxy", 0)])
+        self._requests = SimpleQueue[bytes | None]()
         self._put = self._channel.unary_unary("/etcdserverpb.KV/Put")
         self._lock, self._unlock = (self._channel.unary_unary(f"/v3lockpb.Lock/{it}") for it in ("Lock", "Unlock"))
         self._put(_field(1, b"ready"), timeout=START_S, wait_for_ready=True)
@@ -84,12 +90,15 @@ class Etcd:
         self._put(_field(1, b"measured") + _field(2, f"<<{text}>>".encode()))
 
     def listen(self, heard: Heard) -> None:
-        requests = SimpleQueue[bytes]()
-        requests.put(_field(1, _field(1, b"measured")))
-        answers = self._channel.stream_stream("/etcdserverpb.Watch/Watch")(iter(requests.get, None))
+        self._requests.put(_field(1, _field(1, b"measured")))
+        answers = self._channel.stream_stream("/etcdserverpb.Watch/Watch")(iter(self._requests.get, None))
         next(answers)
         texts = (text.decode() for answer in answers for text in re.findall(rb"<<(\d+)>>", answer))
         _in_background(lambda: [heard(text) for text in texts], grpc.RpcError)
+
+    def close(self) -> None:
+        self._requests.put(None)
+        self._channel.close()
 
 
 class ZooKeeper:
@@ -112,6 +121,9 @@ class ZooKeeper:
 
     def listen(self, heard: Heard) -> None:
         self._client.DataWatch("/measured", lambda data, _: heard(data.decode()))
+
+    def close(self) -> None:
+        self._client.stop()
 
 
 def write_steadily(connect: Callable[[], Client], ready: Any) -> None:

@@ -272,6 +272,8 @@ def test_a_user_streams_a_limited_number_of_tables(server: SqlServer, cluster: C
     for stream in streams:
         stream.connection.close()
     eventually(partial(opened, tables[0]), WAIT_S).connection.close()
+    server.web.stop()  # closed streams count for another second, which the next test must not notice
+    server.web.start()
 
 
 @contextlib.contextmanager

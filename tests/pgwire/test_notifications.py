@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import uuid
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
 
+from tests.e2e.test_supervisor import eventually
 from tests.pgwire.raw import FLUSH
-from tests.pgwire.site import WAIT_S, SqlServer
+from tests.pgwire.site import WAIT_S, SqlServer, site
 
 Connection = psycopg.Connection[Any]
 
@@ -104,19 +107,33 @@ def test_a_notification_commits_with_the_writes_and_waits_for_an_open_transactio
         assert first == ("jobs", "2", connection.info.backend_pid)
 
 
-def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(server: SqlServer) -> None:
-    with SqlServer(server.cluster) as other, other.connect() as listener, server.connect() as sender:
+def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(tmp_path: Path) -> None:
+    with (
+        site(tmp_path, shards=3) as server,
+        SqlServer(server.cluster) as other,
+        other.connect() as listener,
+        server.connect() as sender,
+    ):
         listener.execute("LISTEN numbers")
-        sent = []
-        for number in range(30):
-            if number == 10:
-                server.cluster.kill(1)  # the supervisor starts it again
-            with suppress(psycopg.OperationalError):
-                sender.execute("SELECT pg_notify(%s, %s)", ["numbers", str(number)])
+        numbers, sent = itertools.count(), list[int]()
+
+        def send() -> bool:
+            with suppress(psycopg.Error):
+                sender.execute("SELECT pg_notify(%s, %s)", ["numbers", str(number := next(numbers))])
                 sent.append(number)
-        server.cluster.wait_ready()
-        got = [int(payload) for _, payload in heard(listener, sender)]
-        assert (got, set(sent) - set(got), len(sent) > 20) == (sorted(set(got)), set(), True)
+                return True
+            return False
+
+        for count in range(30):
+            if count == 10:
+                server.cluster.kill(1)  # the supervisor starts it again
+            eventually(send, WAIT_S)
+        got = list[int]()
+        while sent[-1] not in got:
+            arrived = [int(each.payload) for each in listener.notifies(timeout=WAIT_S, stop_after=1)]
+            assert arrived, f"some of {sent} are missing in {got}"
+            got += arrived
+        assert (got, set(sent) - set(got)) == (sorted(set(got)), set())
 
 
 def test_a_stray_flush_does_not_stop_the_delivery(server: SqlServer, connection: Connection) -> None:

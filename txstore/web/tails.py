@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes.client.feeds import GATHER_S, HEARTBEAT_S, RETRY_S
+from nodes.client.feeds import GATHER_S, HEARTBEAT_S
 from nodes.errors import StoreError
 from nodes.feed import page_to_json
 from txstore import store
@@ -62,7 +62,7 @@ class Tail:
         threading.Thread(target=self._follow, args=arguments, name="follows a table", daemon=True).start()
 
     async def wait(self) -> None:
-        """Returns after the next event or attempt to read one, or when it is over."""
+        """Returns after the next event, or when it is over."""
         await self._moved.wait()
 
     def end(self) -> None:
@@ -92,14 +92,7 @@ class Tail:
 
     def _read(self, loop: asyncio.AbstractEventLoop, table: str, user: int, position: str) -> str:
         begun = time.thread_time()
-        try:
-            page = store.cluster().on_behalf_of(user).changes(table, position, wait=HEARTBEAT_S)
-        except StoreError as error:
-            if not error.info.retryable:
-                raise
-            loop.call_soon_threadsafe(self._wake)
-            time.sleep(RETRY_S)
-            return position
+        page = store.cluster().on_behalf_of(user).changes(table, position, wait=HEARTBEAT_S)
         if page.position != position:
             loop.call_soon_threadsafe(self._add, position, Event.of(msgspec.json.encode(page_to_json(page))))
         time.sleep(max(GATHER_S, STREAM_S * self.streams, RESTS * (time.thread_time() - begun)))
