@@ -25,6 +25,7 @@ from tests.sim.actors import TIMEOUT_MS, Life, Stage
 from tests.sim.operations import as_received
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS
+from tests.sim.truth import Violation
 
 ITEMS = "CREATE TABLE items (id BIGINT PRIMARY KEY, n BIGINT NOT NULL)"
 KEYS, WAIT_MS = 12, 700
@@ -138,5 +139,5 @@ PLANTED = {
 @pytest.mark.parametrize("bug", PLANTED)
 def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*PLANTED[bug])
-    with pytest.raises(AssertionError):
+    with pytest.raises((AssertionError, Violation)):  # the simulator also repeats each read, and may notice first
         [Run("network").check() for _ in range(40)]
