@@ -14,7 +14,7 @@ from typing import NamedTuple
 from nodes.client.aio import Cluster, Lock
 from nodes.errors import BadRequest, LockLost, NotSupported, TooManyRequests
 from nodes.requests import Column
-from txstore.pgwire.commands import ADVISORY, OWN, Command, Words, split
+from txstore.pgwire.commands import ADVISORY, OWN, Command, first_call, split
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.users import User
 
@@ -46,14 +46,8 @@ def call_in(command: Command) -> Call | None:
     """Recognizes a SELECT that has only one call of such a function."""
     if command.kind != OWN and command.tokens:
         with suppress(BadRequest):
-            words = Words(split(command.sql)[0])  # the casts of its parameters have moved its tokens
-            words.expect("select")
-            words.take("pg_catalog .")
-            function = words.expect(*ADVISORY)
-            words.expect("(")
-            at = words.at
-            words.skip_parentheses()
-            (key,) = split(f"SELECT ARRAY[{words.text_since(at)[:-1]}]::bigint[]")
+            function, arguments, words = first_call(command, ADVISORY)
+            (key,) = split(f"SELECT ARRAY[{arguments}]::bigint[]")
             type = "BOOLEAN" if "try" in function or "unlock" in function else "VOID"
             column = Column(words.name() if words.take("as") else function, type)
             words.end()

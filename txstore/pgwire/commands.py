@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -221,6 +221,19 @@ class Words:
         position = command.start + (command.tokens[self.at].start if word else len(command.sql)) + 1
         where = f'at or near "{word:.80}"' if word else "at end of input"
         return BadRequest(f"syntax error {where}", sqlstate="42601", detail={"position": position})
+
+
+def first_call(command: Command, functions: Collection[str]) -> tuple[str, str, Words]:
+    """Reads a SELECT that begins with a call of one of the functions. Returns that function, the text of its arguments,
+    and the words after them. Raises BadRequest for any other statement."""
+    words = Words(split(command.sql)[0])  # the casts of its parameters have moved its tokens
+    words.expect("select")
+    words.take("pg_catalog .")
+    function = words.expect(*functions)
+    words.expect("(")
+    at = words.at
+    words.skip_parentheses()
+    return function, words.text_since(at)[:-1], words
 
 
 def _unescaped(found: re.Match[str]) -> str:

@@ -17,7 +17,7 @@ from txstore.pgwire import listening, messages
 from txstore.pgwire import settings as names
 from txstore.pgwire.blocks import Order
 from txstore.pgwire.channel import Channel
-from txstore.pgwire.commands import OWN, Command, Words, split
+from txstore.pgwire.commands import OWN, Command, first_call, split
 from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.listening import ENTRY_BYTES, Hub, Message
 from txstore.pgwire.rows import Rows
@@ -44,14 +44,8 @@ def call_in(command: Command) -> Call | None:
     """Recognizes a SELECT whose only column is a call of pg_notify."""
     if command.kind != OWN and command.tokens and "pg_notify" in command.sql.lower():
         with suppress(BadRequest):
-            words = Words(split(command.sql)[0])  # the casts of its parameters have moved its tokens
-            words.expect("select")
-            words.take("pg_catalog .")
-            words.expect("pg_notify (")
-            at = words.at
-            words.skip_parentheses()
-            arguments = words.text_since(at)[:-1]
-            column = Column(words.name() if words.take("as") else "pg_notify", "VOID")
+            function, arguments, words = first_call(command, ["pg_notify"])
+            column = Column(words.name() if words.take("as") else function, "VOID")
             if words.peek() in ("", "from", "where"):
                 rest = words.command.sql[words.command.tokens[words.at - 1].end :]
                 return Call(split(f"SELECT to_json(ARRAY[{arguments}]::text[]){rest}")[0], column)

@@ -81,12 +81,10 @@ class Tail:
         self._wake()
 
     def _follow(self, loop: asyncio.AbstractEventLoop, table: str, user: int, position: str) -> None:
-        with suppress(RuntimeError):  # the loop closes when the server stops
+        with suppress(StoreError, RuntimeError):  # the second one means that the server has closed its loop
             try:
                 while not self.is_over:
                     position = self._read(loop, table, user, position)
-            except StoreError:
-                pass
             finally:
                 loop.call_soon_threadsafe(self.end)
 
