@@ -17,6 +17,7 @@ import socket
 import traceback
 from contextlib import suppress
 
+from nodes.helpers.priority import NICENESS
 from nodes.helpers.process import serve
 from nodes.mirror.server import Server
 from nodes.mirror.work import process
@@ -60,6 +61,7 @@ class Nursery:
 def _run(channel: socket.socket, server: Server) -> None:
     """Runs the nursery process, and never returns."""
     os.setpgrp()
+    os.nice(NICENESS)
     name_process("txstore-nursery")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a helper's exit status
     for number in (signal.SIGINT, signal.SIGTERM):

@@ -8,8 +8,9 @@ A helper starts with almost the node's priority, so that short statements stay f
 lowered, which cannot be undone. If enough long tasks run already, it is stopped and waits for one of them to end. No
 task has any effect, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
 
-A new helper is slow until PostgreSQL has filled its caches, and a crowd uses up warm ones all the time. So one warm
-helper is *kept* for lanes that have been modest.
+A *crowd* could keep all helpers busy with tasks that are not yet known to be long. So only a few such *pressing* tasks
+run at once then, and they count as long sooner. Lanes that have been modest do not wait for them. A new helper is slow
+until PostgreSQL has filled its caches, and a crowd uses up warm ones all the time. So one is *kept* for modest lanes.
 
 *Invariants*: `then` is called exactly once, after `ask` has returned, unless the task is cancelled first. A lane has at
 most OF_ONE_LANE helpers. At most MOST_LONG long tasks run, so short ones never wait for their end. A task is started
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from typing import Any
@@ -36,15 +38,16 @@ from nodes.helpers.tasks import Answer, Task
 MOST = 16  # helper processes per node; they share the CPU time that the node itself leaves
 MOST_LOW = 12  # no more low ones are started, so that light lanes find one
 MOST_LONG = 10
+MOST_PRESSING = max(1, (os.cpu_count() or 1) // 2)  # in a crowd
 MANY_LOW = 5  # this many busy ones would delay the node even at the lowest priority, so they are starved
-CROWD = 4  # with fewer helpers, none is kept for modest lanes
+CROWD = 3  # this many users with tasks are a crowd
 OF_ONE_LANE = 2
 MOST_WAITING = 64  # queued tasks per lane; user 0, a program with the cluster secret, has no limit
 AGAIN_S = 0.1  # the pause after a helper failed to start
 IDLE_S = 30.0  # helpers that are idle for this long exit, except the last one that is not low
 STARVED_IDLE_S = 0.5  # a starved helper exits sooner, because it would be needlessly slow after the rush
 LONG_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
-CROWDED_LONG_S = 0.1  # while a light lane has no helper, a task loses its priority after this much CPU time
+CROWDED_LONG_S = 0.04  # the same in a crowd, while a light lane has no helper
 ASLEEP_S = 2.0  # a task is long too if it sleeps for this long
 WATCH_S = 0.05  # how often a busy helper's CPU time is read
 GRACE_S = 0.25  # the time that an abandoned task still gets, because a new helper costs more than most tasks
@@ -65,6 +68,7 @@ class Helpers:
         self._working: dict[Lane, int] = {}  # the numbers of busy helpers
         self._beginning = Counter[bool]()  # processes that are starting, by `is_low`
         self._debts = Debts(loop.time())
+        self._is_crowded = False
 
     def ask(
         self, task: Task, answer: Any, user: int, seconds: float, then: Callable[[Any, StoreError | None], None]
@@ -95,6 +99,8 @@ class Helpers:
 
     def _hand_out(self) -> None:
         self._debts.pay(self._loop.time())
+        lanes = [*self._working, *(queue.lane for queue in self._waiting)]
+        self._is_crowded = len({lane.user for lane in lanes}) >= CROWD
         while (turn := self._next()) is not None:
             queue, helper = turn
             asked = self._waiting[queue].popleft()
@@ -105,7 +111,7 @@ class Helpers:
             helper.work(asked)
         for is_low in (False, True) if self._waiting else ():
             wanted = sum(self._count_startable(queue) for queue in self._waiting if self._needs_low(queue) == is_low)
-            if self._beginning[is_low] < wanted:
+            if self._beginning[is_low] < (min(wanted, MOST_PRESSING) if self._is_crowded else wanted):
                 self._start_helper(is_low)
 
     def _next(self) -> tuple[Queue, Helper] | None:
@@ -126,7 +132,15 @@ class Helpers:
     def _count_startable(self, queue: Queue) -> int:
         """Returns how many of the queue's tasks may start now, if there are helpers."""
         count = min(len(self._waiting[queue]), OF_ONE_LANE - self._working.get(queue.lane, 0))
-        return min(count, MOST_LONG - self._count_long()) if queue.is_long else count
+        if queue.is_long:
+            return min(count, MOST_LONG - self._count_long())
+        if not self._is_crowded or self._needs_low(queue) or self._debts.is_modest(queue.lane):
+            return count
+        return max(0, min(count, MOST_PRESSING - sum(map(self._is_pressing, self._helpers))))
+
+    def _is_pressing(self, helper: Helper) -> bool:
+        asked = helper.asked
+        return asked is not None and not (helper.is_low or helper.slept_s or self._debts.is_modest(asked.lane))
 
     def _count_long(self) -> int:
         return sum(each.asked is not None and each.asked.is_long for each in self._helpers)
@@ -150,7 +164,7 @@ class Helpers:
 
     def _spare(self) -> list[Helper]:
         """Returns the idle helpers that any lane may use."""
-        return [each for each in self._idle if each is not self._kept or len(self._helpers) < CROWD]
+        return [each for each in self._idle if each is not self._kept or not self._is_crowded]
 
     def _start_helper(self, is_low: bool) -> None:
         """Starts one if there is room. An idle helper of the other priority makes room when it has exited."""
@@ -187,6 +201,7 @@ class Helpers:
         """Lowers a busy helper whose task has become long, or has that task wait."""
         if (asked := helper.asked) is None:
             return
+        was_pressing = self._is_pressing(helper)
         if helper.is_asleep():
             helper.slept_s += WATCH_S
         if not asked.is_long and self._is_long(helper):
@@ -202,13 +217,17 @@ class Helpers:
         if helper.is_low and sum(each.is_low and each.asked is not None for each in self._helpers) >= MANY_LOW:
             helper.starve()
         helper.timer = self._loop.call_later(WATCH_S, self._look_at, helper)
+        if was_pressing and not self._is_pressing(helper):
+            self._hand_out()
 
     def _is_long(self, helper: Helper) -> bool:
         cpu_s = helper.cpu_s()
         if cpu_s > LONG_S or helper.slept_s > ASLEEP_S:
             return True
+        if not self._is_crowded or helper.is_low:
+            return False
         left_out = (queue for queue in self._waiting if queue.lane not in self._working)
-        return cpu_s > CROWDED_LONG_S and not helper.is_low and not all(map(self._needs_low, left_out))
+        return cpu_s > CROWDED_LONG_S and not all(map(self._needs_low, left_out))
 
     # -- events from helpers
 

@@ -7,6 +7,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+NICENESS = 5  # of helpers and the private PostgreSQL, so that they leave the node a good share of the CPU
+SESSION_NICENESS = 10  # a session competes with all of the node's processes together
 LOWEST = 19
 RUNNABLE, ASLEEP, ENDED = "R", "S", ""
 
@@ -20,6 +22,8 @@ class Watched:
         self._counted = 0.0
         self.is_starved = False  # it runs only when no other process wants the CPU
         self._is_lowered = False
+        with suppress(OSError):
+            self._set_session_priority(SESSION_NICENESS)
 
     def count_cpu_s(self) -> float:
         """Returns the CPU seconds since the last call."""
@@ -35,15 +39,18 @@ class Watched:
         return ENDED
 
     def lower(self) -> None:
-        """Linux may schedule a session as a group, and allows only ten changes of groups a second. So this must be
-        called again and again."""
+        """This may fail, so it must be called again and again."""
         if not self._is_lowered:
             with suppress(OSError):  # that limit is reached, or the node has no descriptor left
                 with suppress(PermissionError, ProcessLookupError, FileNotFoundError):
                     os.setpriority(os.PRIO_PROCESS, self.pid, LOWEST)
-                    if self._has_own_session:
-                        Path(f"/proc/{self.pid}/autogroup").write_text(str(LOWEST))
+                    self._set_session_priority(LOWEST)
                 self._is_lowered = True
+
+    def _set_session_priority(self, niceness: int) -> None:
+        """Linux may schedule a session as a group, and allows only ten changes of groups a second. Raises OSError."""
+        if self._has_own_session:
+            Path(f"/proc/{self.pid}/autogroup").write_text(str(niceness))
 
     def starve(self) -> None:
         """Lets every other process preempt it at once. The lowest priority alone lets it finish its time slice."""

@@ -22,13 +22,11 @@ from nodes.wire.frames import encode_frame
 MOST_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
 MOST_PROCESS_BYTES = 1 << 30  # the same for the whole process
 STORES_OPEN = 8
-NICENESS = 5  # so that several busy helpers leave the node a good share of the CPU
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def serve(channel: socket.socket) -> None:
-    os.nice(NICENESS)
     apsw.hard_heap_limit(MOST_BYTES)
     resource.setrlimit(resource.RLIMIT_DATA, (MOST_PROCESS_BYTES, MOST_PROCESS_BYTES))
     worker = Worker()

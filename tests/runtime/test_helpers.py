@@ -316,6 +316,26 @@ def test_in_a_crowd_a_warm_helper_is_kept_for_modest_users(monkeypatch: pytest.M
     asyncio.run(play())
 
 
+def test_the_new_tasks_of_a_crowd_take_turns_at_the_normal_priority(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stopped process stands for a task that waits for the CPU. A task that sleeps leaves its turn to the next."""
+    monkeypatch.setattr(pool, "MOST_PRESSING", 1)
+
+    async def play() -> None:
+        with closing(Scene()) as scene:
+            for user in range(1, pool.CROWD + 2):
+                scene.ask(user)
+            await gets_task(first := await scene.new_helper("sh", "-c", "kill -STOP $$; exec sleep 60"))
+            await asyncio.sleep(4 * pool.WATCH_S)
+            assert (scene.helpers.count_busy(), len(scene.nursery.born)) == (1, 1)
+            say(first, Answer())
+            await gets_task(first)
+            assert scene.helpers.count_busy() == 1
+            scene.processes[0].send_signal(signal.SIGCONT)
+            await gets_task(await scene.new_helper())
+
+    asyncio.run(play())
+
+
 def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """Killing it makes PostgreSQL start again, which delays every user. A starved session would end by itself."""
     monkeypatch.setattr(backend, "MOST_S", backend.LOOK_S)

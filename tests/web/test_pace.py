@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 
-from txstore.web.pace import LATE_S, Pace, fair_share
+from txstore.web.pace import ALLOWANCE, CHEAP_S, LATE_S, LEAST, Pace, repaid
 
 TICK_S = 0.02
 
@@ -68,9 +66,22 @@ def test_a_caller_who_used_much_time_waits_for_a_while() -> None:
     assert scene.pace.may_begin("anna")
 
 
+@pytest.mark.parametrize("callers", [2, 40])
+def test_a_crowd_of_costly_callers_gets_no_more_time_than_a_few(callers: int) -> None:
+    scene = Scene(**{f"user {number}": 2 * CHEAP_S for number in range(callers)}, dora=ALLOWANCE * TICK_S / 2)
+    scene.pace.notice(2 * LATE_S)
+    scene.run(30)
+    before, began = sum(scene.used.values()) - scene.used["dora"], scene.now
+    scene.run(60)
+    assert LEAST < (sum(scene.used.values()) - scene.used["dora"] - before) / (scene.now - began) < 0.4
+    assert scene.refused["dora"] == 0
+
+
 @pytest.mark.parametrize(
-    ("needs", "rate", "share"),
-    [([], 1.0, math.inf), ([0.5, 0.4], 1.0, math.inf), ([3.0, 3.0], 1.0, 0.5), ([0.2, 9.0, 9.0], 1.0, 0.4)],
+    ("debts", "seconds", "left"),
+    [({}, 1.0, {}), ({"a": 0.5, "b": 0.4}, 1.0, {}), ({"a": 0.2, "b": 9.0, "c": 9.0}, 1.0, {"b": 8.6, "c": 8.6})],
 )
-def test_small_needs_are_met_and_the_others_share_the_rest(needs: list[float], rate: float, share: float) -> None:
-    assert fair_share(needs, rate) == pytest.approx(share)
+def test_a_small_debtor_leaves_the_rest_to_others(
+    debts: dict[str, float], seconds: float, left: dict[str, float]
+) -> None:
+    assert repaid(debts, seconds) == pytest.approx(left)

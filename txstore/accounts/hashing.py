@@ -1,4 +1,7 @@
-"""Checks repeated password attempts one at a time and at a low priority. Each takes a core for half a second."""
+"""Limits the cores that check passwords, because each check takes one for half a second.
+
+Repeated attempts take turns on one thread with a low priority. All others share half of the cores.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ def _lower_priority() -> None:
 
 
 _background = ThreadPoolExecutor(1, "checks passwords", _lower_priority)
+_foreground = ThreadPoolExecutor(max(1, (os.cpu_count() or 1) // 2), "checks first passwords")
 _is_deferred = ContextVar("txstore.hashing", default=False)
 
 
@@ -38,7 +42,7 @@ def in_background(is_deferred: bool) -> Iterator[None]:
 
 
 class Hasher(PBKDF2PasswordHasher):
-    """Computes Django's usual hashes. One that waits for the background thread is dropped if its caller hangs up."""
+    """Computes Django's usual hashes. One that waits for a thread is dropped if its caller hangs up."""
 
     def encode(self, password: str, salt: str, iterations: int | None = None) -> str:
         hashed = self._hash(password, salt, iterations)
@@ -46,9 +50,7 @@ class Hasher(PBKDF2PasswordHasher):
         return hashed
 
     def _hash(self, password: str, salt: str, iterations: int | None) -> str:
-        if not _is_deferred.get():
-            return str(super().encode(password, salt, iterations))
-        hashed = _background.submit(super().encode, password, salt, iterations)
+        hashed = (_background if _is_deferred.get() else _foreground).submit(super().encode, password, salt, iterations)
         try:
             return str(interruptible(hashed.result, hashed.cancel))
         finally:

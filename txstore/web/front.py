@@ -32,7 +32,7 @@ from txstore.web.garbage import Garbage
 from txstore.web.jobs import Job
 from txstore.web.lanes import Lane
 from txstore.web.limits import Limits
-from txstore.web.pace import SMALL_STRANGER, Pace
+from txstore.web.pace import ALLOWANCE, STRANGER_ALLOWANCE, Pace
 from txstore.web.threads import Threads
 
 SAME_FOR_ALL = ("/healthz", "/readyz", "/metrics")
@@ -41,6 +41,7 @@ HEALTH = (*SAME_FOR_ALL, "/api/v1/health")
 HEALTH_THREADS, PAGE_THREADS, STRANGER_THREADS = 8, 16, 8
 STRANGER_BODY_BYTES = 64 << 10
 CANCELLED_S = 0.1  # the CPU time charged for a cancelled request, for which nodes kill and replace helper processes
+SHARED_S = 1.0
 PAUSE_S = 0.1
 NOTICE_S = 0.02  # the interval between measurements of the event loop's lag
 SHORT_S = 0.0005
@@ -62,8 +63,7 @@ class Front:
         self._jobs, self._is_watching = 0, False
         may_begin = self._pace.may_begin
         self._users, self._pages = self._lane(limits.threads, may_begin), self._lane(PAGE_THREADS, may_begin)
-        stranger_may_begin = partial(may_begin, small=SMALL_STRANGER)
-        self._visitors, self._strangers = (self._lane(STRANGER_THREADS, stranger_may_begin) for _ in range(2))
+        self._visitors, self._strangers = (self._lane(STRANGER_THREADS, may_begin) for _ in range(2))
         self._health = self._lane(HEALTH_THREADS, lambda _: True)
         self._threads, self._garbage, self._streams = Threads(), Garbage(), events.Streams(limits)
         lanes = (self._users, self._pages, self._visitors, self._strangers, self._health)
@@ -162,12 +162,19 @@ class Front:
             elif not job.answer.done():  # the first caller has disconnected
                 self._enter(job)
 
-        if first is not None and not first.answer.done():
+        if first is not None and self._may_share(first):
             first.answer.add_done_callback(follow)
         else:
-            self._asked = {key: each for key, each in self._asked.items() if not each.answer.done()}
+            self._asked = {key: each for key, each in self._asked.items() if self._may_share(each)}
             self._asked[question] = job
             job.enter()
+
+    def _may_share(self, job: Job) -> bool:
+        """A finished answer is used again for a moment while the server is crowded."""
+        if not job.answer.done():
+            return True
+        is_answered = not job.answer.cancelled() and job.answer.result() is not None
+        return is_answered and self._pace.is_slowing and time.monotonic() < job.arrived + SHARED_S
 
     def _start(self, job: Job) -> None:
         job.begin()
@@ -191,8 +198,8 @@ class Front:
     def _ended(self, job: Job, answer: Answer | None, environ: dict[str, Any], cpu_s: float) -> None:
         """Finishes the job on the event loop."""
         self._threads.done()
-        self._pace.used(job.caller.name, cpu_s + (CANCELLED_S if job.work.is_cancelled else 0.0))
-        name = job.caller.name
+        name, allowance = job.caller.name, ALLOWANCE if job.caller.is_known else STRANGER_ALLOWANCE
+        self._pace.used(name, cpu_s + (CANCELLED_S if job.work.is_cancelled else 0.0), allowance)
         if answer is not None:
             job.caller = self._callers.learn(job.caller, environ, answer.status)
         job.finish(answer)

@@ -1,9 +1,9 @@
 """Slows the busiest callers down when they would delay the others.
 
-Python runs one thread at a time, so one caller's work delays all others and the event loop. While the loop lags, the
-CPU budget of all callers shrinks, and otherwise it grows again, as in TCP's congestion control. The budget is divided
-by max-min fairness: small callers get all they need, and the others share the rest equally. A caller that has exceeded
-its share waits in its queue for a while.
+Python runs one thread at a time, so one caller's work delays all others and the event loop. Each caller has a small
+allowance of CPU time for cheap requests. All other CPU time puts it in debt, and a caller with too much debt waits in
+its queue. All debtors share one rate of repayment in equal parts, so a crowd of them gets no more than a single one.
+That rate shrinks while the loop lags, and otherwise it grows again, as in TCP's congestion control.
 
 *Invariant*: this code runs only on the event loop.
 """
@@ -12,14 +12,17 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 LATE_S = 0.01
-LESS, MORE = 0.9, 0.01
-LEAST, MOST = 0.1, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
-SMALL = 0.1  # a user below this rate (about 50 point reads a second) never waits
-SMALL_STRANGER = 0.01  # the same for an address without credentials, of which an attacker can have many
-LATELY_S = 1.0  # the time constant with which past usage decays
+LESS, MORE = 0.9, 0.01  # the rate shrinks by this factor for each LATE_S of lag, or else grows by this much
+LEAST, MOST = 0.05, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
+CHEAP_S = 0.01  # the allowance covers only requests that take no longer
+ALLOWANCE = 0.1  # a user's CPU seconds per second, which are about 50 point reads
+STRANGER_ALLOWANCE = 0.01  # the same for an address without credentials, of which an attacker can have many
+LATELY_S = 1.0  # the time constant with which the use of an allowance is forgotten
+CREDIT_S = 0.1  # a caller with more debt waits
+MOST_DEBT_S = 1.0  # more is forgiven
 
 
 class Pace:
@@ -28,39 +31,41 @@ class Pace:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._rate = MOST
-        self._share = math.inf
         self._noticed_at = clock()
-        self._used: dict[str, float] = {}  # recent CPU seconds, by caller
+        self._allowed: dict[str, float] = {}  # the recent use of each caller's allowance
+        self._debts: dict[str, float] = {}
+        self.is_slowing = False  # there are several callers, and the event loop has lagged recently
 
-    def used(self, caller: str, cpu_s: float) -> None:
+    def used(self, caller: str, cpu_s: float, allowance: float = ALLOWANCE) -> None:
         """Adds the CPU time of one request."""
-        self._used[caller] = self._used.get(caller, 0.0) + cpu_s
+        allowed = self._allowed.get(caller, 0.0) + cpu_s
+        if cpu_s <= CHEAP_S and allowed <= allowance * LATELY_S:
+            self._allowed[caller] = allowed
+        else:
+            self._debts[caller] = min(self._debts.get(caller, 0.0) + cpu_s, MOST_DEBT_S)
 
-    def may_begin(self, caller: str, small: float = SMALL) -> bool:
+    def may_begin(self, caller: str) -> bool:
         """Returns whether the caller's next request may start now."""
-        return self._used.get(caller, 0.0) <= max(small, self._share)
-
-    @property
-    def is_slowing(self) -> bool:
-        """Returns whether there are several callers and the event loop has lagged recently."""
-        return self._rate < MOST and len(self._used) > 1
+        return self._debts.get(caller, 0.0) <= CREDIT_S or not self.is_slowing
 
     def notice(self, late_s: float) -> None:
-        """Adjusts the budget to the event loop's lag. Call it many times a second while there are requests."""
-        self._rate = max(LEAST, self._rate * LESS) if late_s > LATE_S else min(MOST, self._rate + MORE)
+        """Adjusts the rate to the event loop's lag, and repays debts. Call it often while there are requests."""
+        rate = self._rate * LESS ** (late_s / LATE_S) if late_s > LATE_S else self._rate + MORE
+        self._rate = min(MOST, max(LEAST, rate))
         now = self._clock()
-        kept = math.exp((self._noticed_at - now) / LATELY_S)
-        self._noticed_at = now
-        self._used = {caller: used * kept for caller, used in self._used.items() if used > SMALL / 100}
-        self._share = math.inf if len(self._used) < 2 else fair_share(self._used.values(), self._rate)
+        passed_s, self._noticed_at = now - self._noticed_at, now
+        kept = math.exp(-passed_s / LATELY_S)
+        self._allowed = {caller: used * kept for caller, used in self._allowed.items() if used > CHEAP_S / 100}
+        self._debts = repaid(self._debts, self._rate * passed_s)
+        self.is_slowing = self._rate < MOST and len(self._allowed.keys() | self._debts.keys()) > 1
 
 
-def fair_share(needs: Iterable[float], rate: float) -> float:
-    """Returns the cap per caller at which all together use `rate`, or infinity if they need less."""
-    ordered = sorted(needs)
-    for place, need in enumerate(ordered):
-        others = len(ordered) - place
-        if need * others > rate:
-            return rate / others
-        rate -= need
-    return math.inf
+def repaid(debts: dict[str, float], seconds: float) -> dict[str, float]:
+    """Returns what is left after `seconds` are shared equally. A small debtor leaves the rest of its part to others."""
+    left = {}
+    for place, (caller, debt) in enumerate(sorted(debts.items(), key=lambda item: item[1])):
+        part = min(debt, seconds / (len(debts) - place))
+        seconds -= part
+        if debt > part:
+            left[caller] = debt - part
+    return left
