@@ -20,9 +20,10 @@ CORES := tests/contract tests/core tests/sim tests/storage
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
 # services), curl, strace (to see what reached the disk), patch (planted bugs), a browser, libfaketime (wrong clocks), a
-# compiler for the nodes, Prometheus and Alertmanager.
+# compiler for the nodes, Prometheus, Alertmanager, and Java with the JDBC driver.
+JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
 TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromium fonts-dejavu-core libfaketime \
-	gcc python3-dev prometheus prometheus-alertmanager
+	gcc python3-dev prometheus prometheus-alertmanager $(JDBC_PACKAGES)
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
 	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \
@@ -69,9 +70,9 @@ compiled: venv
 demo: venv
 	@$(PYTHON) manage.py demo $(ARGS)
 
-# So does this example. Spark has half a gigabyte, so it gets a folder of its own, and no other target needs it or Java.
+# So does this example. Spark has half a gigabyte, so it gets a folder of its own, and no other target needs it.
 analytics: venv build/spark/installed
-	@command -v java >/dev/null || sh txstore/bootstrap.sh packages default-jre-headless
+	@sh txstore/bootstrap.sh packages $(JDBC_PACKAGES)
 	@PYTHONPATH=build/spark $(PYTHON) -m docs.examples.analytics --spark $(ARGS)
 
 build/spark/installed: docs/examples/analytics/requirements.txt | venv

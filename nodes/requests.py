@@ -65,9 +65,9 @@ class Statement(msgspec.Struct, array_like=True):
 
     If it `gets_time`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
 
-    Three fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
+    Four fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
     If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
-    system catalogs name every object with its schema.
+    system catalogs name every object with its schema. `zone` is the session's time zone (zones.py), or "" for UTC.
     """
 
     sql: str
@@ -81,6 +81,7 @@ class Statement(msgspec.Struct, array_like=True):
     is_described: bool = False
     is_qualified: bool = False
     gets_time: bool = False
+    zone: str = ""
 
 
 class Request(msgspec.Struct, array_like=True):

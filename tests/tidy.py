@@ -25,6 +25,7 @@ FLOORS = {
     "nodes.workload": 0,
     "nodes.json_values": 0,
     "nodes.feed": 0,
+    "nodes.zones": 0,
     "nodes.metrics": 0,
     "nodes.core": 1,
     "nodes.sql": 1,

@@ -9,6 +9,14 @@ from pathlib import Path
 
 def addresses_and_secret() -> tuple[str, str]:
     """Returns the arguments for `Cluster.connect`."""
-    home = Path(os.environ.get("TXSTORE_HOME", "var"))
+    home = _home()
     configs = [tomllib.loads(file.read_text()) for file in sorted(home.glob("nodes/n*/config.toml"))]
     return ",".join(config["listen"] for config in configs), (home / "cluster-secret").read_text().strip()
+
+
+def admin_password() -> str:
+    return (_home() / "admin-password").read_text().strip()
+
+
+def _home() -> Path:
+    return Path(os.environ.get("TXSTORE_HOME", "var"))

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
+from nodes.mirror.filling import in_zone
 from nodes.mirror.mirror import Mirror
 from nodes.requests import Column
 from nodes.sql import text, tree
@@ -24,14 +25,21 @@ TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and t
 # The plan shows every condition at a plain scan, because the mirror's indexes are not those of the shards.
 _SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin", "memoize", "incremental_sort")
 _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
-_PRINTING = "BEGIN; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
+_PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _TODAY = re.compile(r"'\W*(now|today|tomorrow|yesterday)\b", re.I)  # PostgreSQL reads the clock for such a literal
 
 
 def analyse(mirror: Mirror, key: Key) -> Plan:
     """Returns the plan for the mirror's catalog. Raises PostgreSQL's error, or NotSupported."""
-    sql, style, in_pages = key
+    sql, style, in_pages, mirror.zone = key
+    try:
+        return _analyse(mirror, sql, style, in_pages)
+    finally:
+        mirror.zone = ""
+
+
+def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
     given = text.read(sql, style)
     if given.kind != text.QUERY:
         listed = _constraints(mirror, given) if given.kind == text.CONSTRAINTS else None
@@ -42,13 +50,18 @@ def analyse(mirror: Mirror, key: Key) -> Plan:
         plan, query = _describe(mirror, given.sql)
     plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not _TODAY.search(sql)
     table = _plan_fast(mirror, plan, query)
-    if in_pages and plan.kind in ("update", "delete"):
+    if (in_pages and plan.kind in ("update", "delete")) or _shows_stored_offsets(plan):
         plan.fast = None
     if plan.fast is None or (in_pages and not plan.changed) or _may_use_index(mirror, plan, table):
         _plan_gathered(mirror, plan, given.sql, loaded, in_pages and not given.is_explained)
     if given.is_explained:
         plan.is_explained, plan.changed = True, []
     return plan
+
+
+def _shows_stored_offsets(plan: Plan) -> bool:
+    """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone."""
+    return bool(plan.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
 
 
 @contextmanager
@@ -64,7 +77,7 @@ def positioned(given: text.Text) -> Iterator[None]:
 
 def _describe(mirror: Mirror, sql: str) -> tuple[Plan, Node]:
     connection = mirror.connection
-    connection.send(_PRINTING.format("", "rewritten"))
+    connection.send(_PRINTING.format(in_zone(mirror.zone), "", "rewritten"))
     try:
         described = connection.describe(sql)
         printed = connection.trees[-1]
@@ -78,7 +91,7 @@ def _describe(mirror: Mirror, sql: str) -> tuple[Plan, Node]:
     parameters = [mirror.type(str(described.param_type(at))) for at in range(described.nparams)]
     names = [(described.fname(at) or b"").decode() for at in range(described.nfields)]
     columns = tuple([Column(name, mirror.type(str(described.ftype(at)))) for at, name in enumerate(names)])
-    return Plan(KINDS[queries[0]["commandType"]], "", parameters, columns=columns), queries[0]
+    return Plan(KINDS[queries[0]["commandType"]], "", parameters, columns=columns, zone=mirror.zone), queries[0]
 
 
 def _plan_fast(mirror: Mirror, plan: Plan, query: Node) -> TableDef | None:
@@ -104,13 +117,13 @@ def _may_use_index(mirror: Mirror, plan: Plan, table: TableDef | None) -> bool:
 
 def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
     connection = mirror.connection
-    connection.send(_PRINTING.format(_PLAIN_PLAN, "plan"))
+    connection.send(_PRINTING.format(in_zone(mirror.zone), _PLAIN_PLAN, "plan"))
     try:
         connection.run(_EXPLAIN + sql)
         statement = tree.parse(connection.trees[-1])
     finally:
         mirror.roll_back({})
-    planner = Planner(Gathered(sql, plan.parameters), mirror.entries, mirror.entry_of, mirror)
+    planner = Planner(Gathered(sql, plan.parameters, zone=plan.zone), mirror.entries, mirror.entry_of, mirror)
     planner.read(statement, loaded, in_pages)
     gathered = planner.plan
     if plan.fast is not None and gathered.stream is None and not uses_index(gathered):

@@ -73,14 +73,16 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         clock = filling.clock(self.request.now_us)
         connection.run(f"BEGIN; DISCARD SEQUENCES; SELECT txstore_distrust(); {script}; {clock}", [data])
         for number, sql in enumerate(self.request.statements):
-            run_ddl(mirror, number, sql)
+            run_ddl(mirror, number, sql, self.request.zone)
         connection.run("SELECT txstore_validate()")
         if over.names is not None:
             settings = [f"SELECT {setting(*each)}" for each in zip(over.sequences, self.counters, strict=True)]
             table = over.source if over.copies else over.target
             added = [column.older_value for column in table.columns[len(over.source.columns) :]]
             script, data = filling.filling(table, [row + added for row in stored], over.target.sql_name, over.names)
-            connection.run("; ".join(["SELECT txstore_disarm()", *settings, script]), [data])
+            zone = filling.in_zone(self.request.zone)  # the defaults of new columns may need it
+            connection.run("; ".join(["SELECT txstore_disarm()", *settings, zone, script]), [data])
+        filling.back_to_utc(connection, self.request.zone, [over.target])
 
     def _refuse_older_sequences(self, mirror: Mirror) -> None:
         """The mirror does not know which values an existing sequence has given out."""

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from nodes.mirror.connection import Result, string
+from nodes.errors import ConstraintViolation
+from nodes.mirror.connection import Connection, Result, string
 from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.schema import BYTEA, TableDef, quote
 from nodes.sql.values import moments
+from nodes.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
 
+_CHECKS = """SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
+    WHERE conrelid = {}::regclass AND contype = 'c' AND conenforced"""
 _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"})
 
 
@@ -35,7 +39,26 @@ class Found(NamedTuple):
 
 def clock(now_us: int) -> str:
     """Returns the statement that sets the time which `now()` shows."""
-    return f"SET LOCAL txstore.now = {string(moments.to_iso(now_us))}"
+    return f"SET LOCAL txstore.now = '{moments.moment_to_text(now_us)}'"
+
+
+def in_zone(zone: str) -> str:
+    """Returns the statement that sets the time zone, or "" if that stays UTC. Raises BadRequest."""
+    if zone:
+        rules_of(zone)
+    return zone and f"SET LOCAL TimeZone = {string(zone)}"
+
+
+def back_to_utc(connection: Connection, zone: str, tables: Iterable[TableDef] = ()) -> None:
+    """Undoes `in_zone`. Rows are always filled in under UTC, so the rows of `tables` must pass their checks there."""
+    if not zone:
+        return
+    connection.run("SET LOCAL TimeZone = 'UTC'")
+    for table in [each for each in tables if each.checks]:
+        for name, condition in connection.rows(_CHECKS.format(string(table.sql_name))):
+            if connection.rows(f"SET LOCAL txstore.now = ''; SELECT 1 FROM {table.sql_name} WHERE NOT ({condition})"):
+                words = f'a row of relation "{table.name}" violates check constraint "{name}" in the time zone UTC'
+                raise ConstraintViolation(f"{words}: name the zone in the constraint", sqlstate="23514")
 
 
 def filling(

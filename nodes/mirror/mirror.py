@@ -69,6 +69,7 @@ class Mirror:
         self._upkeep = upkeep
         self._is_cleaning = False
         self.entries = Entries()
+        self.zone = ""  # of the statement that is being analysed
         self._held = {name: Held(*json.loads(held)) for name, held in connection.rows("TABLE txstore_held")}
         self._objects: Objects | None = None
         self._names: dict[tuple[str, str], str] = {}

@@ -41,9 +41,9 @@ class Arguments:
 
     __slots__ = ("encoders", "readers", "names", "has_bytes")
 
-    def __init__(self, parameters: Sequence[str], names: list[str] | None) -> None:
+    def __init__(self, parameters: Sequence[str], names: list[str] | None, zone: str) -> None:
         self.encoders: list[Callable[[Value], Value]] = [types.encoder(name) for name in parameters]
-        self.readers: list[Callable[[Value], Value]] = [reader(name) for name in parameters]
+        self.readers: list[Callable[[Value], Value]] = [reader(name, zone) for name in parameters]
         self.names = names
         self.has_bytes = BYTEA in parameters
 
@@ -298,7 +298,7 @@ class Binder:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.checked = -1  # the catalog version for which the plan was last found valid
-        self.arguments = Arguments(plan.parameters, plan.names)
+        self.arguments = Arguments(plan.parameters, plan.names, plan.zone)
         self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
         self._merge = Merge(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
         self.fast: SearchBinder | InsertBinder | None = None
@@ -321,6 +321,7 @@ class Binder:
             bound.call = Call(plan.gathered, values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
+        bound.zone = plan.zone
         return bound
 
     def describe(self) -> Bound:

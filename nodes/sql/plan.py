@@ -178,6 +178,7 @@ class Gathered(msgspec.Struct, array_like=True):
     stream: Stream | None = None
     may_replace_rows: bool = False
     reads_catalogs: bool = False
+    zone: str = ""  # see `Plan`
 
 
 # -- both
@@ -203,3 +204,4 @@ class Plan(msgspec.Struct, array_like=True):
     is_explained: bool = False
     is_reusable: bool = True
     constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them
+    zone: str = ""  # the time zone of its statement, or "" for UTC

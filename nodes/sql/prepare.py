@@ -22,7 +22,7 @@ contents. Everybody may read them."""
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-Key = tuple[str, int, bool]
+Key = tuple[str, int, bool, str]
 
 
 class Catalog(Protocol):
@@ -35,7 +35,7 @@ class Catalog(Protocol):
 
 def key_of(statement: Statement) -> Key:
     """Returns everything of a statement that its plan depends on."""
-    return statement.sql, style_of(statement.params), statement.in_pages or statement.page is not None
+    return statement.sql, style_of(statement.params), statement.in_pages or statement.page is not None, statement.zone
 
 
 class PlanCache:

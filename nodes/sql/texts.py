@@ -16,22 +16,25 @@ from nodes.sql.types import Convert
 from nodes.sql.values import arrays, binaries, doubles, moments, semantics
 
 _CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
-_ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?)?"
+_ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?(?P<seconds>(?<=:\d\d):[0-5]\d)?)?"
 _MOMENT = re.compile(rf"(?P<date>\d{{4}}-\d\d-\d\d)(?:[Tt ]{_CLOCK})?{_ZONE}", re.ASCII)
 _TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
 _ELEMENT = r'(?:"(?:[^"\\]|\\.)*+"|NULL(?=[,}])|(?!(?i:null)[,}])[^\s{},"\\]++)'
 _PLAIN_ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?:,{_ELEMENT})*+)?\}}", re.S)
 
 
-def _read_moment(type: str, text: str) -> Value:
+def _read_moment(type: str, zone: str, text: str) -> Value:
     """As in PostgreSQL, a type ignores the parts that it lacks."""
     found = _MOMENT.fullmatch(text.strip(semantics.SPACES))
     if found is None:
         return moments.text_to_moment(text)  # this knows infinity, and raises the error for everything else
     _read_time(found["time"] or "00:00")  # even a part that is ignored must be valid
     time = found["time"] if type != schema.DATE else None
-    zone = found["zone"] if type == schema.TIMESTAMPTZ else None
-    return moments.text_to_moment(f"{found['date']} {time or '00:00'}{zone or 'Z'}")
+    offset, seconds = (found["zone"] or "", found["seconds"] or "") if type == schema.TIMESTAMPTZ else ("", "")
+    micros = moments.text_to_moment(f"{found['date']} {time or '00:00'}{offset.removesuffix(seconds) or 'Z'}")
+    if seconds:
+        return moments.shifted(micros, -int(offset[0] + seconds[1:]) * 1_000_000)
+    return moments.from_local(micros, zone) if zone and not offset else micros
 
 
 def _read_time(text: str) -> Value:
@@ -44,17 +47,17 @@ def _read_time(text: str) -> Value:
     return micros
 
 
-def _read_array(element: str, text: str) -> Value:
+def _read_array(element: str, zone: str, text: str) -> Value:
     """Returns a list if that is simple, so that a search can use its elements. PostgreSQL reads all others."""
     if element in types.NATIVE.values() and _PLAIN_ARRAY.fullmatch(text):
         with suppress(BadRequest):
-            return arrays.parse(text, reader(element))
+            return arrays.parse(text, reader(element, zone))
     return text
 
 
 _READERS: dict[str, Convert] = {
     **{name: types.encoder(name) for name in (*types.INTEGERS, schema.NUMERIC, schema.UUID)},
-    **{name: partial(_read_moment, name) for name in types.MOMENTS},
+    **{name: partial(_read_moment, name, "") for name in (schema.DATE, schema.TIMESTAMP)},
     schema.TIME: _read_time,
     schema.BOOLEAN: lambda text: bool(semantics.text_to_boolean(text)),
     schema.BYTEA: binaries.text_to_bytes,
@@ -64,9 +67,11 @@ _READERS: dict[str, Convert] = {
 
 
 @lru_cache(maxsize=1024)
-def reader(type: str) -> Convert:
+def reader(type: str, zone: str) -> Convert:
     """Returns the function that converts a parameter or NULL to the engine's form, or raises BadRequest."""
-    read = partial(_read_array, type[:-2]) if type.endswith("[]") else _READERS.get(type, str)
+    read = partial(_read_array, type[:-2], zone) if type.endswith("[]") else _READERS.get(type, str)
+    if type == schema.TIMESTAMPTZ:
+        read = partial(_read_moment, type, zone)
 
     def convert(value: Value) -> Value:
         if value is not None and not isinstance(value, str):
@@ -96,7 +101,8 @@ _WRITERS: dict[str, Convert] = {
 }
 
 
-def written(rows: list[list[Value]], column_types: list[str]) -> list[list[Value]]:
+def written(rows: list[list[Value]], column_types: list[str], zone: str) -> list[list[Value]]:
     """Returns a copy of the engine's rows, in which each value is a text or None."""
-    writers = [_WRITERS.get(type, str) for type in column_types]
+    known = _WRITERS | {schema.TIMESTAMPTZ: partial(moments.local_text, zone=zone)} if zone else _WRITERS
+    writers = [known.get(type, str) for type in column_types]
     return [[None if each is None else write(each) for write, each in zip(writers, row, strict=True)] for row in rows]

@@ -259,6 +259,7 @@ _PARSERS: dict[str, Convert] = {
 }
 _PRINTERS: dict[str, Convert] = {
     **dict.fromkeys(MOMENTS, moments.to_iso),
+    schema.TIMESTAMPTZ: moments.moment_to_text,
     TIME: moments.time_to_iso,
     BYTEA: lambda value: f"\\x{value.hex()}",
 }
@@ -271,7 +272,7 @@ def parser(type: str) -> Convert:
 
 
 def printer(type: str) -> Convert:
-    """Returns the function that converts the engine's form to text that PostgreSQL reads in the time zone UTC."""
+    """Returns the function that converts the engine's form to text that PostgreSQL reads in any time zone."""
     if element := _element_of(type):
         return lambda value: value if isinstance(value, str) else arrays.to_text(value, printer(element))
     return _PRINTERS.get(type, str)

@@ -59,7 +59,7 @@ def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
         found = _joined(plan, rows)
         count = sum(answer.row_count for answer in rows.values())
     if bound.as_text:
-        found = written(found, [column.type for column in bound.columns])
+        found = written(found, [column.type for column in bound.columns], bound.zone)
     elif plan.decode:
         found = [_given(row, bound) for row in found]
     return Result(list(bound.columns), found, count)

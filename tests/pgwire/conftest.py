@@ -21,3 +21,12 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
 def connection(server: SqlServer) -> Iterator[psycopg.Connection[Any]]:
     with server.connect() as connected:
         yield connected
+
+
+@pytest.fixture(scope="module")
+def database(postgres: str) -> Iterator[str]:
+    """Yields the address of an empty PostgreSQL database, to compare the store with."""
+    with psycopg.connect(postgres, autocommit=True) as admin:
+        admin.execute("CREATE DATABASE protocol")
+        yield f"{postgres} dbname=protocol options='-c timezone=UTC'"
+        admin.execute("DROP DATABASE protocol WITH (FORCE)")

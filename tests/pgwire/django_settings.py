@@ -8,7 +8,6 @@ SECRET_KEY = "django_tests_secret_key"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 USE_TZ = False
-TIME_ZONE = "UTC"
 TEST_RUNNER = "tests.pgwire.django_runner.Runner"
 
 # The suite makes a private folder for temporary files. Under root, a node's PostgreSQL runs as another user.

@@ -118,23 +118,15 @@ VALUES = {
 
 
 @pytest.fixture(scope="module")
-def database(server: SqlServer, postgres: str) -> Iterator[str]:
-    """Yields the address of a PostgreSQL database that has the same tables as the store."""
-    with psycopg.connect(postgres, autocommit=True) as admin:
-        admin.execute("CREATE DATABASE protocol")
-        address = f"{postgres} dbname=protocol options='-c timezone=UTC'"
-        for each in (server.connect(), psycopg.connect(address, autocommit=True)):
-            with each:
-                each.execute(TABLES)
-                each.execute(
-                    f"CREATE TABLE every (id int PRIMARY KEY, {', '.join(f'{_column(x)} {x}' for x in VALUES)})"
-                )
-        yield address
-        admin.execute("DROP DATABASE protocol WITH (FORCE)")
+def tables(server: SqlServer, database: str) -> None:
+    for each in (server.connect(), psycopg.connect(database, autocommit=True)):
+        with each:
+            each.execute(TABLES)
+            each.execute(f"CREATE TABLE every (id int PRIMARY KEY, {', '.join(f'{_column(x)} {x}' for x in VALUES)})")
 
 
 @pytest.fixture
-def both(connection: psycopg.Connection[Any], database: str) -> Iterator[Both]:
+def both(connection: psycopg.Connection[Any], database: str, tables: None) -> Iterator[Both]:
     with psycopg.connect(database, autocommit=True) as reference:
         for each in (connection, reference):
             each.execute(ROWS)

@@ -151,6 +151,14 @@ def manage(*arguments: str, **variables: str) -> str:
     return ended.stdout + ended.stderr
 
 
+def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer) -> None:
+    options = ["-Duser.timezone=Europe/Berlin", "-cp", "/usr/share/java/postgresql.jar"]
+    command = ["java", *options, Path(__file__).with_name("Jdbc.java")]
+    printed = subprocess.check_output(command, env=server.environment(), text=True, timeout=5 * WAIT_S).splitlines()
+    row = "2024-07-01 12:00:00.0 | 2024-07-01 12:00:00+02 | 1.50"
+    assert printed == [*[row] * 20, "id int8", "at timestamptz", "n numeric"]
+
+
 def test_django_migrates_inspects_and_dumps(server: SqlServer) -> None:
     where = {"SHOP_PORT": str(server.port), "SHOP_PASSWORD": server.web.password}
     manage("migrate", "--run-syncdb", **where)

@@ -220,3 +220,24 @@ def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: 
         raw.socket.shutdown(2)
     eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
     assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
+
+
+def test_sessions_read_one_shard_each_at_a_common_snapshot(server: SqlServer, connection: Connection) -> None:
+    connection.execute("CREATE TABLE spread (id int PRIMARY KEY)")
+    connection.execute("INSERT INTO spread SELECT generate_series(1, 18000)")
+    with pytest.raises(psycopg.errors.InvalidTransactionState):
+        connection.execute("SHOW txstore.snapshot")
+    connection.execute("BEGIN READ ONLY")
+    snapshot, shards = (connection.execute(f"SHOW txstore.{name}").fetchone()[0] for name in ("snapshot", "shards"))
+    connection.execute("COMMIT; DELETE FROM spread WHERE id < 100")
+    parts = []
+    for shard in shards.split(","):
+        with server.connect(options=f"-c txstore.as_of={snapshot} -c txstore.shard={shard}") as reader:
+            parts.append([id for (id,) in reader.execute("SELECT id FROM spread WHERE id <> 7")])
+            with pytest.raises(psycopg.errors.FeatureNotSupported):
+                reader.execute("SELECT count(*) FROM spread")
+    assert min(map(len, parts)) > 5_000, "each part has several pages"
+    assert sorted(id for part in parts for id in part) == [id for id in range(1, 18_001) if id != 7]
+    connection.execute("SET txstore.shard = 's1'")
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        connection.execute("DELETE FROM spread")

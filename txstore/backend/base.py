@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.postgresql import base, operations
 
@@ -59,12 +58,6 @@ class DatabaseWrapper(base.DatabaseWrapper):
         # The nodes keep a plan for each text, so values must not be part of the text.
         settings_dict["OPTIONS"].setdefault("server_side_binding", True)
         super().__init__(settings_dict, alias)
-
-    def get_connection_params(self) -> dict[str, Any]:
-        if self.timezone_name != "UTC":
-            words = "txstore's time zone is UTC: set USE_TZ = True, and give the database no TIME_ZONE of its own."
-            raise ImproperlyConfigured(words)
-        return super().get_connection_params()
 
     def make_cursor(self, cursor: Any) -> Cursor:
         return Cursor(cursor, self)

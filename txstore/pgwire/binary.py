@@ -25,7 +25,7 @@ from txstore.pgwire.messages import Fields
 
 MALFORMED = "22P03"
 
-_EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (the time zone is always UTC)
+_EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (a TIMESTAMPTZ counts from this time in UTC)
 _MICROSECOND, _DAY = timedelta(microseconds=1), timedelta(days=1)
 _SPECIAL_NUMERICS = {"NaN": 0xC000, "Infinity": 0xD000, "-Infinity": 0xF000}
 _INTERVAL = re.compile(r"(?:(\S+) years? ?)?(?:(\S+) mons? ?)?(?:(\S+) days? ?)?(?:([+-]?)(\d+):(\d+):(\S+))?")
@@ -54,7 +54,10 @@ def _moment(layout: str, unit: timedelta, suffix: str = "") -> Codec:
     words = {value: word for word, value in infinite.items()}
 
     def pack(text: str) -> bytes:
-        return form.pack(infinite.get(text) or (datetime.fromisoformat(text.removesuffix(suffix)) - _EPOCH) // unit)
+        if text in infinite:
+            return form.pack(infinite[text])
+        moment = datetime.fromisoformat(text)
+        return form.pack((moment.replace(tzinfo=None) - _EPOCH - (moment.utcoffset() or timedelta())) // unit)
 
     def unpack(data: bytes) -> str:
         (count,) = form.unpack(data)

@@ -162,7 +162,7 @@ class Session:
             self.transactions.set_read_only(names.is_on(name, value or "off"))
             return
         self.settings.set(name, value, is_local)
-        if name in (names.AS_OF, names.STALENESS) and self.settings[name] not in ("", "0"):
+        if name in (names.AS_OF, names.STALENESS, names.SHARD) and self.settings[name] not in ("", "0"):
             self.transactions.reads_past_now()
 
     async def show(self, name: str, may_miss: bool = False) -> str | None:
@@ -171,6 +171,10 @@ class Session:
         if name == "txstore.transaction":
             block = self.transactions.block
             return "" if block is None or block.open is None else block.open.id
+        if name == "txstore.snapshot":
+            return str(await self.transactions.snapshot())
+        if name == "txstore.shards":
+            return ",".join(each.name for each in (await self.transactions.client().shards())[1:])
         if name in self.settings:
             return self.settings[name]
         (((value,),),) = [batch async for batch in (await self.transactions.run(_SETTING, [name], True)).batches()]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
+from nodes import zones
 from nodes.client import arguments
 from nodes.errors import NotSupported
 from nodes.requests import MOST_STALENESS_MS
@@ -15,6 +16,7 @@ MOST_TIMEOUT_MS = 1_800_000
 MOST_CHARACTERS = 200
 AS_OF, STALENESS, KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
 LAST_TRANSACTION, COMMITS_BEFORE_DDL = "txstore.last_transaction", "txstore.commit_before_ddl"
+SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
 REPORTED = (
     "application_name", "client_encoding", "DateStyle", READ_ONLY, "in_hot_standby", "integer_datetimes",
@@ -29,10 +31,10 @@ Check = Callable[[str], str]
 """Returns the value to keep. Raises ValueError or KeyError for an invalid one, and NotSupported for a valid one."""
 
 
-def _only(value: str, pattern: str, why: str = "") -> tuple[str, Check]:
+def _only(value: str, pattern: str) -> tuple[str, Check]:
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text, re.I):
-            raise NotSupported(f"the value {text!r}: it is always {value!r}{why}")
+            raise NotSupported(f"the value {text!r}: it is always {value!r}")
         return value
 
     return value, check
@@ -86,11 +88,12 @@ _SETTABLE: dict[str, tuple[str, Check]] = {
     "transaction_isolation": _SERIALIZABLE,
     "intervalstyle": _only("postgres", "postgres"),
     "standard_conforming_strings": _only("on", "on|true"),
-    "timezone": _only("UTC", r"(etc/)?(utc|gmt|zulu)|z|(gmt|utc)?[+-]?0+(:00)?", "; convert with AT TIME ZONE"),
+    "timezone": ("UTC", zones.canonical),
     "search_path": ('"$user", public', _search_path),
     "statement_timeout": ("60000", lambda text: _duration(MOST_TIMEOUT_MS, text)),
     READ_ONLY: ("off", _switch),
     AS_OF: ("", str),
+    SHARD: ("", str),
     STALENESS: ("0", lambda text: _duration(MOST_STALENESS_MS, text)),
     KEY: ("", arguments.key),
     COMMITS_BEFORE_DDL: ("off", _switch),
@@ -149,6 +152,11 @@ class Settings:
         found = [(name, value) for name, value in values.items() if self._reported.get(name) != value]
         self._reported, self._may_differ = values, False
         return found
+
+    @property
+    def zone(self) -> str:
+        """Returns the time zone as a `Statement` has it."""
+        return "" if self["timezone"] in ("UTC", "Etc/UTC", "GMT") else self["timezone"]
 
     @property
     def timeout_ms(self) -> int:

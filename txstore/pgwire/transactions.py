@@ -13,22 +13,21 @@ DDL and queries of the system catalogs are always requests of their own.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from msgspec.structs import replace
-
 from nodes.client.aio import Cluster, Transaction
-from nodes.errors import BadRequest, Forbidden, ResultsLost, StoreError, TooLarge
-from nodes.requests import PAGE_ROWS, Page, Reply, Request, Result, Statement
+from nodes.errors import BadRequest, Forbidden, StoreError, TooLarge
+from nodes.requests import Reply, Request, Result, Statement
+from txstore.pgwire import fetching
 from txstore.pgwire import settings as names
 from txstore.pgwire.advisory import Locks
 from txstore.pgwire.blocks import Block, Savepoint
-from txstore.pgwire.commands import DDL, READ, WRITE, Command
+from txstore.pgwire.commands import DDL, READ, WRITE, Command, split
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.interrupts import Interrupts
-from txstore.pgwire.rows import NextPage, Rows
+from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.users import User
 
@@ -36,6 +35,7 @@ MOST_SAVEPOINTS = 1_000
 ROLLBACK_S = 2.0  # after that, the node's idle timeout ends the transaction
 
 _LAST = Command("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
+(_ANY_READ,) = split("SELECT count(*) FROM txstore_tables WHERE name = ''")
 
 Params = Sequence[str | None]
 Warn = Callable[[str, str, str], None]
@@ -56,19 +56,20 @@ class Transactions:
 
     async def describe(self, command: Command) -> Result:
         """Returns the result's columns and the `description`, without running the statement."""
-        request = Request([Statement(command.sql, is_described=True)], self._settings.timeout_ms, read_only=True)
+        statement = Statement(command.sql, is_described=True, zone=self._settings.zone)
+        request = Request([statement], self._settings.timeout_ms, read_only=True)
         return (await self._one_shot(request, [command])).results[0]
 
     async def evaluate(self, command: Command, params: Params) -> str | None:
         """Returns the only value of a SELECT, which it runs outside the block."""
-        request = Request([Statement(command.sql, list(params), as_text=True)], self._settings.timeout_ms, True)
+        request = Request([self._statement(command, params)], self._settings.timeout_ms, read_only=True)
         value: str | None = (await self._one_shot(request, [command])).results[0].rows[0][0]
         return value
 
     async def run(self, command: Command, params: Params, is_alone: bool) -> Rows:
         """`is_alone` is as in `Portal`."""
         self._user.reserve(0)
-        statement = Statement(command.sql, list(params), as_text=True)
+        statement = self._statement(command, params)
         if command.kind == DDL:
             return (await self.run_together([command], is_alone))[0]
         if command.kind == WRITE:
@@ -76,23 +77,36 @@ class Transactions:
         if command.may_read_catalogs and (await self.describe(command)).description.reads_catalogs:
             statement.is_qualified = "public" not in self._settings["search_path"]
             request = Request([statement], self._settings.timeout_ms, read_only=True)
-            return _rows(command, (await self._one_shot(request, [command], in_order=True)).results[0])
+            return fetching.rows_of(command, (await self._one_shot(request, [command], in_order=True)).results[0])
         block = None if is_alone and not self.has_begun else self.enter()
         if block is not None and not block.is_read_only:
             block.has_written |= command.kind == WRITE
             fetch = partial(self._within, block, command)
         else:
             fetch = partial(self._alone, block or Block(self._settings.saved(), self._is_read_only()), command)
-        return await _in_pages_if_large(command, statement, fetch)
+        if shard := self._settings[names.SHARD]:
+            return await fetching.of_shard(command, statement, fetch, shard)
+        return await fetching.in_pages_if_large(command, statement, fetch)
+
+    async def snapshot(self) -> int:
+        """Returns the timestamp of the read-only block, which it chooses if no read has done that."""
+        if not (block := self.enter()).is_read_only:
+            raise refusal("25000", "only a read-only transaction has a snapshot", "Use BEGIN READ ONLY.")
+        if not block.snapshot:
+            await self._alone(block, _ANY_READ, self._statement(_ANY_READ, ()))
+        return block.snapshot
 
     async def run_together(self, commands: Sequence[Command], is_alone: bool) -> list[Rows]:
         """Runs statements without parameters as one request."""
         self.refuse_if_read_only(commands[0])
         if commands[0].kind == DDL and (self.has_begun or not is_alone):
             await self._prepare_for_ddl(self.enter(), commands)
-        request = Request([Statement(each.sql, as_text=True) for each in commands], self._settings.timeout_ms)
+        request = Request([self._statement(each, ()) for each in commands], self._settings.timeout_ms)
         results = await self._write(request, commands)
-        return [_rows(command, result) for command, result in zip(commands, results, strict=True)]
+        return [fetching.rows_of(command, result) for command, result in zip(commands, results, strict=True)]
+
+    def _statement(self, command: Command, params: Params) -> Statement:
+        return Statement(command.sql, list(params), as_text=True, zone=self._settings.zone)
 
     @property
     def has_begun(self) -> bool:
@@ -114,7 +128,7 @@ class Transactions:
             request.max_staleness_ms = int(settings[names.STALENESS])
         reply = await self._one_shot(request, [command])
         block.snapshot = block.snapshot or (reply.ts if reply.shards and is_read_only else 0)
-        return _results(reply)[0]
+        return fetching.results_of(reply)[0]
 
     async def _write(self, request: Request, commands: Sequence[Command]) -> list[Result]:
         request.key = self._settings[names.KEY]
@@ -124,7 +138,7 @@ class Transactions:
             self._settings.set(names.KEY, "")
         if reply.repeated:
             self.warn("NOTICE", "00000", "an earlier request under this idempotency key has committed these statements")
-        return [Result() for _ in commands] if commands[0].kind == DDL else _results(reply)
+        return [Result() for _ in commands] if commands[0].kind == DDL else fetching.results_of(reply)
 
     async def _one_shot(self, request: Request, commands: Sequence[Command], in_order: bool = False) -> Reply:
         writes = not request.read_only and any(each.kind != READ for each in commands)
@@ -186,7 +200,7 @@ class Transactions:
 
     def _must_only_read(self) -> bool:
         reads_past = self._settings[names.AS_OF] or self._settings[names.STALENESS] != "0"
-        return bool(reads_past or not self._user.account.may_write)
+        return bool(reads_past or self._settings[names.SHARD] or not self._user.account.may_write)
 
     def require_writer(self) -> None:
         if not self._user.account.may_write:
@@ -328,34 +342,3 @@ def _place(block: Block, name: str) -> int:
         if block.savepoints[place].name == name:
             return place
     raise refusal("3B001", f'savepoint "{name}" does not exist')
-
-
-async def _in_pages_if_large(
-    command: Command, statement: Statement, fetch: Callable[[Statement], Awaitable[Result]]
-) -> Rows:
-    def next_page(after: bytes) -> Awaitable[Result]:
-        return fetch(replace(statement, page=Page(PAGE_ROWS, after)))
-
-    try:
-        return _rows(command, await fetch(statement))
-    except TooLarge as error:
-        if command.kind != READ or error.info.sqlstate != TooLarge.sqlstate:
-            raise
-        first = error
-    try:
-        return _rows(command, await next_page(b""), next_page)
-    except StoreError as error:
-        raise first if error.info.sqlstate in ("25006", "25P02") else error from None  # the SELECT locks rows
-
-
-def _results(reply: Reply) -> list[Result]:
-    if reply.results_lost:
-        raise ResultsLost("the statement is committed, but its result was lost", transaction=reply.id)
-    return reply.results
-
-
-def _rows(command: Command, result: Result, next_page: NextPage | None = None) -> Rows:
-    if command.tag == "SELECT":
-        return Rows(command.tag, result, is_counted=True, next_page=next_page)
-    is_dml = command.kind == WRITE
-    return Rows(f"{command.tag} {result.row_count}" if is_dml else command.tag, result if result.columns else None)

@@ -21,7 +21,7 @@ def ways(cluster: Cluster, ts: int, folder: Path, has_spark: bool) -> Iterator[t
     if has_spark:
         from docs.examples.analytics import with_spark  # only `make analytics` installs Spark
 
-        revenue, partitions = with_spark.revenue(ts)
+        revenue, partitions = with_spark.revenue(ts, payments.shards(cluster))
         yield f"Spark, {partitions} partitions", revenue
 
 

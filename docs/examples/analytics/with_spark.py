@@ -1,60 +1,33 @@
-"""Computes the revenue with Spark, through a data source that has one partition for each shard."""
+"""Computes the revenue with Spark, which reads each shard as one partition through PostgreSQL's JDBC driver."""
 
 from __future__ import annotations
 
 import os
-import sys
-from collections.abc import Iterator
-from datetime import date
-from decimal import Decimal
+from functools import reduce
 
-from pyspark.sql import SparkSession, functions
-from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
+from pyspark.sql import DataFrame, SparkSession, functions
 
-from docs.examples.analytics.payments import ROWS, TIMEOUT_S, Revenue, shards
-from docs.examples.home import addresses_and_secret
-from nodes.client import Cluster
+from docs.examples.analytics.payments import ROWS, Revenue
+from docs.examples.home import admin_password
+
+DRIVER = "/usr/share/java/postgresql.jar"  # Debian's package libpostgresql-jdbc-java has it
+URL = f"jdbc:postgresql://127.0.0.1:{os.environ.get('TXSTORE_SQL_PORT', '5433')}/txstore"
 
 
-def connect() -> Cluster:
-    """Each executor finds the secret itself, because Spark shows the options of a source in its pages and logs."""
-    addresses, secret = addresses_and_secret()
-    return Cluster.connect(addresses, secret=secret, timeout=TIMEOUT_S)
-
-
-class Payments(DataSource):
-    """Takes the option `ts`, which is the snapshot's timestamp."""
-
-    def schema(self) -> str:
-        return "day DATE, customer INT, amount DECIMAL(10, 2)"
-
-    def reader(self, schema: object) -> Shards:
-        return Shards(int(self.options["ts"]))
-
-
-class Shards(DataSourceReader):
+def part(spark: SparkSession, ts: int, shard: str) -> DataFrame:
     """Spark may read a partition several times, and gets the same rows each time."""
-
-    def __init__(self, ts: int) -> None:
-        self.ts = ts
-
-    def partitions(self) -> list[InputPartition]:
-        with connect() as cluster:
-            return [InputPartition(shard) for shard in shards(cluster)]
-
-    def read(self, partition: InputPartition) -> Iterator[tuple[date, int, Decimal]]:
-        with connect() as cluster:
-            for day, customer, amount in cluster.stream(ROWS, as_of=self.ts, shard=partition.value):
-                yield date.fromisoformat(day), customer, Decimal(amount)
+    settings = f"SET txstore.as_of = '{ts}'; SET txstore.shard = '{shard}'; SET TIME ZONE 'UTC'"
+    options = {"user": "admin", "password": admin_password(), "sessionInitStatement": settings, "fetchsize": "5000"}
+    return spark.read.jdbc(URL, f"({ROWS}) AS payments", properties=options | {"driver": "org.postgresql.Driver"})
 
 
-def revenue(ts: int) -> tuple[Revenue, int]:
+def revenue(ts: int, shards: list[str]) -> tuple[Revenue, int]:
     """Starts Spark on this machine, and returns the revenue and the number of partitions that it was read from."""
-    os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
     os.environ.setdefault("SPARK_LOCAL_IP", "127.0.0.1")
     options = {"spark.ui.enabled": "false", "spark.ui.showConsoleProgress": "false", "spark.log.level": "ERROR"}
-    with SparkSession.builder.master("local[*]").config(map=options).getOrCreate() as spark:
-        spark.dataSource.register(Payments)
-        payments = spark.read.format("Payments").option("ts", ts).load()
+    builder = SparkSession.builder.master("local[*]").config("spark.jars", DRIVER).config(map=options)
+    with builder.getOrCreate() as spark:
+        parts = reduce(DataFrame.union, [part(spark, ts, shard) for shard in shards])
+        payments = parts.toDF("day", "customer", "amount")
         sums = payments.groupBy("day", "customer").agg(functions.sum("amount")).collect()
         return {(day, customer): amount for day, customer, amount in sums}, payments.rdd.getNumPartitions()

@@ -31,6 +31,7 @@ class Request(msgspec.Struct, array_like=True):
     now_us: int
     builder: str
     counters: dict[str, int] = {}
+    zone: str = ""  # the time zone of the statements, or "" for UTC
 
 
 class SchemaChange(msgspec.Struct, array_like=True):

@@ -39,7 +39,9 @@ class Untranslatable(Exception):
 
 
 class Names(Protocol):
-    """Looks up the names behind the ids in a tree."""
+    """Looks up the names behind the ids in a tree. `zone` is the time zone of its statement, or "" for UTC."""
+
+    zone: str
 
     def operator(self, id: str) -> str: ...
     def function(self, id: str) -> str: ...
@@ -217,7 +219,8 @@ class Scope:
 
     def _call(self, name: str, result: str, arguments: list[Node]) -> Typed | None:
         items, type = [_span(each) or self.translate(each) for each in arguments], types.NATIVE.get(int(result), "")
-        template = operators.template(name, [item.type for item in items], [item.constant for item in items], type)
+        constants = [item.constant for item in items]
+        template = operators.template(name, [item.type for item in items], constants, type, self.names.zone)
         _refuse_folding(items)
         if template == "{0}":
             return replace(items[0], type=type)
@@ -294,14 +297,14 @@ class Scope:
 
 
 def _span(node: Node) -> Typed | None:
-    """Returns a constant interval without months as microseconds, which can be added to a time."""
+    """Returns a constant interval without months, which can be added to a time."""
     if node.get("consttype") != _INTERVAL or "datum" not in node:
         return None
     micros, days, months = struct.unpack("<qii", node["datum"])
     return (
         None
         if months or abs(days) + abs(micros) / moments.DAY > 1e6
-        else constant(operators.SPAN, micros + days * moments.DAY)
+        else Typed(operators.SPAN, literal(micros + days * moments.DAY), constant=(days, micros))
     )
 
 

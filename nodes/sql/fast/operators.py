@@ -22,12 +22,13 @@ from nodes.sql.schema import (
     TIMESTAMP,
     TIMESTAMPTZ,
     UUID,
+    literal,
 )
 from nodes.sql.types import BITS, INTEGERS, MOMENTS, family
 from nodes.sql.values.moments import DAY, INFINITE
 
 COMPARISONS = ("=", "<>", "<", "<=", ">", ">=")
-SPAN = "span"  # the type of a constant interval without months, in microseconds
+SPAN = "span"  # the type of a constant interval without months, which is a pair of days and microseconds
 
 _ARITHMETIC = {"+": "add", "-": "subtract", "*": "multiply", "/": "divide"}
 _UNITS = {"second": 1_000_000, "minute": 60_000_000, "hour": 3_600_000_000, "day": DAY}
@@ -68,7 +69,7 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
     **{(name, TEXT, BIGINT, BIGINT): "pg_substring({0}, {1}, {2})" for name in ("substr", "substring")},
     **{("+", type, SPAN): "pg_moment_shifted({0}, {1})" for type in MOMENTS},
     **{("-", type, SPAN): "pg_moment_shifted({0}, -{1})" for type in MOMENTS},
-    # Casts have the name of their result type. The time zone is always UTC.
+    # Casts have the name of their result type.
     ("int8", BIGINT): _SAME,
     ("int4", BOOLEAN): _SAME,
     ("bool", BIGINT): "({0} <> 0)",
@@ -89,11 +90,13 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
 }  # fmt: skip
 
 
-def template(name: str, types: Sequence[str], constants: Sequence[Any], result: str) -> str | None:
-    """Returns the SQL of a call, or None if the shards cannot evaluate it."""
+def template(name: str, types: Sequence[str], constants: Sequence[Any], result: str, zone: str) -> str | None:
+    """Returns the SQL of a call, or None if the shards cannot evaluate it. `zone` is "" for UTC."""
     key = (name, *map(family, types))
     if REAL in types or result == REAL:
         return None
+    if zone and TIMESTAMPTZ in (*types, result):
+        return _in_zone(key, constants, literal(zone))
     if key == ("int4", BIGINT) and types[0] != BIGINT:
         return _SAME
     if key in _INTEGER_RESULTS and result in INTEGERS:
@@ -101,6 +104,23 @@ def template(name: str, types: Sequence[str], constants: Sequence[Any], result: 
     if name == "date_trunc" and len(types) == 2 and types[1] in MOMENTS and constants[0] in _UNITS:
         return _floor(_UNITS[constants[0]]).replace("{0}", "{1}")
     return _TEMPLATES.get(key)
+
+
+def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str | None:
+    local = f"pg_to_local({{0}}, {zone})"
+    day = _floor(DAY).replace("{0}", local)
+    if key in (("+", TIMESTAMPTZ, SPAN), ("-", TIMESTAMPTZ, SPAN)):  # a day may have 23 or 25 hours
+        days, rest = (each if key[0] == "+" else -each for each in constants[1])
+        moment = f"pg_from_local(pg_moment_shifted({local}, {days * DAY}), {zone})" if days else "{0}"
+        return f"pg_moment_shifted({moment}, {rest})"
+    if key == ("date_trunc", TEXT, TIMESTAMPTZ) and constants[0] == "day":
+        return f"pg_from_local({day}, {zone})".replace("{0}", "{1}")
+    return {
+        ("text", TIMESTAMPTZ): f"pg_local_text({{0}}, {zone})",
+        ("date", TIMESTAMPTZ): day,
+        ("timestamp", TIMESTAMPTZ): local,
+        **{("timestamptz", type): f"pg_from_local({{0}}, {zone})" for type in (DATE, TIMESTAMP)},
+    }.get(key)
 
 
 def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:

@@ -1,6 +1,6 @@
 """Implements dates and times. The engine holds microseconds since 1970, or since midnight for TIME.
 
-The time zone is always UTC, and a TIMESTAMPTZ parameter without an offset is refused.
+The time zone is UTC unless a function takes a `zone`. A TIMESTAMPTZ without an offset is refused.
 
 *Left out*: years outside 1 to 9999.
 """
@@ -12,6 +12,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from nodes import zones
 from nodes.errors import NotSupported
 from nodes.sql.values.semantics import SPACES, SqlError
 
@@ -131,8 +132,30 @@ def shifted(micros: int | None, by: int) -> int | None:
     return micros if micros is None or micros in WORD_OF else check(micros + by)
 
 
+def to_local(micros: int | None, zone: str) -> int | None:
+    """Converts a TIMESTAMPTZ to the TIMESTAMP that the zone's clocks show."""
+    return None if micros is None else shifted(micros, zones.offset_at(micros, zone))
+
+
+def from_local(micros: int | None, zone: str) -> int | None:
+    return None if micros is None else shifted(micros, -zones.offset_of_local(micros, zone))
+
+
+def local_text(micros: int | None, zone: str) -> str | None:
+    """Formats a TIMESTAMPTZ as PostgreSQL does in this zone."""
+    if micros is None or micros in WORD_OF:
+        return moment_to_text(micros)
+    offset = zones.offset_at(micros, zone)
+    if not _FIRST <= micros + offset <= _LAST:
+        return moment_to_text(micros)  # it is the same moment, and a write may have committed already
+    return str(moment_to_text(micros + offset)).removesuffix("+00") + zones.offset_text(offset // 1_000_000)
+
+
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_text_to_moment": (1, text_to_moment),
     "pg_moment_shifted": (2, shifted),
     "pg_moment_to_text": (1, moment_to_text),
+    "pg_to_local": (2, to_local),
+    "pg_from_local": (2, from_local),
+    "pg_local_text": (2, local_text),
 }

@@ -1,0 +1,80 @@
+"""Runs the same statements in several time zones on the SQL server and on PostgreSQL, which must answer alike."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import psycopg
+import pytest
+
+from tests.pgwire.site import SqlServer
+
+ZONES = ["'Europe/Berlin'", "'america/st_johns'", "'Australia/Lord_Howe'", "-3.5", "2", "'GMT+02:00'", "'UTC'"]
+# Berlin's clocks skip the second of these times, and repeat the fourth.
+TIMES = [
+    "2024-03-30 02:30", "2024-03-31 02:30", "2024-10-26 02:30", "2024-10-27 02:30", "2024-10-27 00:30+00",
+    "1880-01-01 12:00:00+00:53:28", "2100-07-01 23:59:59.5", "2024-06-01", "infinity",
+]  # fmt: skip
+CREATE = """CREATE TABLE zoned (id int PRIMARY KEY, at timestamptz, local timestamp, day date, ats timestamptz[],
+    since timestamptz DEFAULT '2020-02-02 02:02')"""
+FAST = """at, at::text, at::date, at::timestamp, local::timestamptz, day::timestamptz, date_trunc('day', at), since,
+    at + interval '1 day', at - interval '1 day -3 hours', at + interval '24 hours'"""
+GATHERED = "ats, date_trunc('hour', at), to_char(at, 'HH24 OF'), at > local, at > day, to_json(at)::text"
+CHANGES = [
+    "UPDATE zoned SET local = at + interval '1 month', ats = ats || at WHERE id % 2 = 0",
+    "INSERT INTO zoned (id, at) VALUES (1, '2024-05-05 05:05') ON CONFLICT (id) DO UPDATE SET at = excluded.at",
+    "DELETE FROM zoned WHERE at::date = '2024-06-01'",
+    "ALTER TABLE zoned ADD added timestamptz DEFAULT timestamp '2021-01-01', ALTER local TYPE timestamptz",
+]
+
+
+@pytest.mark.parametrize("zone", ZONES)
+def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, database: str, zone: str) -> None:
+    def rows(connection: psycopg.Connection[Any], sql: str) -> list[list[bytes | None]]:
+        results = [connection.pgconn.exec_params(sql.encode(), [], result_format=format) for format in (0, 1)]
+        assert not results[0].error_message
+        return [[it.get_value(row, at) for at in range(it.nfields)] for it in results for row in range(it.ntuples)]
+
+    def answers(connection: psycopg.Connection[Any]) -> list[Any]:
+        for sql in (f"SET TIME ZONE {zone}", "DROP TABLE IF EXISTS zoned", CREATE):
+            connection.execute(sql)
+        for id, time in enumerate(TIMES):
+            connection.execute("INSERT INTO zoned VALUES (%s, %s, %s, %s)", [id, time, time, time])
+            connection.execute("UPDATE zoned SET ats = %s WHERE id = %s", [f'{{"{time}"}}', id])
+        found = [connection.info.parameter_status("TimeZone")]
+        found += [rows(connection, f"SELECT {each} FROM zoned ORDER BY id") for each in (FAST, GATHERED)]
+        for change in CHANGES:
+            connection.execute(change)
+            found.append(rows(connection, "SELECT * FROM zoned ORDER BY id"))
+        connection.execute("SET TIME ZONE 'UTC'")
+        return [*found, rows(connection, "SELECT * FROM zoned ORDER BY id")]
+
+    with psycopg.connect(database, autocommit=True) as reference:
+        assert answers(connection) == answers(reference)
+
+
+def test_the_shards_compute_with_the_zone_themselves(server: SqlServer) -> None:
+    with server.connect(options="-c timezone=Asia/Tokyo") as connection:
+        connection.execute(CREATE.replace("zoned", "pushed"))
+        fast, gathered = (connection.execute(f"EXPLAIN SELECT {each} FROM pushed").fetchall() for each in (FAST, "ats"))
+        assert ("PostgreSQL" in str(fast), "PostgreSQL" in str(gathered)) == (False, True)
+        sources = ("", "FROM generate_series(1, 1)")
+        first, second = (connection.execute(f"SELECT now() {source}").fetchone()[0] for source in sources)
+        assert timedelta() <= second - first < timedelta(minutes=30)
+        assert str(second.tzinfo) == "Asia/Tokyo"
+
+
+def test_a_row_must_pass_its_checks_in_utc_too(server: SqlServer) -> None:
+    """Otherwise no session in UTC, and so no backup, could read it in a join."""
+    with server.connect(options="-c timezone=Asia/Tokyo") as connection:
+        connection.execute("CREATE TABLE dated (id int PRIMARY KEY, at timestamptz, day date, CHECK (at::date = day))")
+        for source in ("VALUES ({})", "SELECT {} FROM generate_series(1, 1)"):
+            with pytest.raises(psycopg.errors.CheckViolation):
+                connection.execute("INSERT INTO dated " + source.format("1, '2024-01-02 01:00', '2024-01-02'"))
+
+
+@pytest.mark.parametrize("zone", ["Mars/Olympus", "../../etc/passwd", "Europe", "99", "", "UTC'; --"])
+def test_an_unknown_zone_is_refused(connection: psycopg.Connection[Any], zone: str) -> None:
+    with pytest.raises(psycopg.errors.InvalidParameterValue):
+        connection.execute("SELECT set_config('timezone', %s, false)", [zone])
