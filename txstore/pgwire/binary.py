@@ -167,7 +167,7 @@ def _unpack_range(element: Codec, data: bytes) -> str:
 def _pack_array(oid: int, element: Codec, text: str) -> bytes:
     start, values, depth = text.index("{"), list[bytes | None](), 0
     counts = [0] * (_MOST_DIMENSIONS + 2)  # of the lists or values that begin at each depth
-    for token in _ARRAY_TOKEN.findall(text, start):
+    for token in (each[0] for each in _ARRAY_TOKEN.finditer(text, start)):  # findall would keep the GIL
         counts[depth] += token != "}"
         depth += (token == "{") - (token == "}")
         if token[0] == '"':

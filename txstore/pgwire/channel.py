@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import time
 from collections.abc import Callable
 from typing import Any
 
 from txstore.pgwire.errors import Fatal
+from txstore.pgwire.turns import Turns
 
 READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
-TURN_S = 0.005  # a busy connection lets the others run after this time
 
 
 class Closed(Exception):
@@ -30,6 +29,7 @@ class Channel(asyncio.Protocol):
         self.on_drained: Callable[[], None] = lambda: None
         self.is_closed = self.is_encrypted = False
         self.address = ""
+        self.turns = Turns()  # after the log-in, those of its user
         self._on_opened = on_opened
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
@@ -37,7 +37,6 @@ class Channel(asyncio.Protocol):
         self._unsent_bytes = self._wanted = 0
         self._is_full = self._is_paused = False
         self._waiter: asyncio.Future[None] | None = None
-        self._turn_ends = 0.0
 
     # -- reading
 
@@ -82,7 +81,6 @@ class Channel(asyncio.Protocol):
             raise Closed
         self._waiter = self._loop.create_future()
         await self._waiter
-        self._turn_ends = time.monotonic() + TURN_S
 
     # -- writing
 
@@ -100,12 +98,10 @@ class Channel(asyncio.Protocol):
         self._write()
 
     async def take_turns(self) -> None:
-        """Flushes if much is unsent, and lets the other connections run if this one has had its turn."""
+        """Flushes if much is unsent, and lets other users run if this one has had its turn."""
         if self._unsent_bytes > WRITE_AT_BYTES:
             await self.flush()
-        if time.monotonic() > self._turn_ends:
-            await asyncio.sleep(0)
-            self._turn_ends = time.monotonic() + TURN_S
+        await self.turns.take()
 
     async def flush(self) -> None:
         if self.is_closed:

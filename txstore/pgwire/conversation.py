@@ -19,8 +19,8 @@ from txstore.pgwire.commands import DDL, READ, WRITE, Command
 from txstore.pgwire.errors import Fatal, fields_of, refusal
 from txstore.pgwire.messages import Fields
 from txstore.pgwire.portals import BINARY, Portal, Prepared, formats_for
-from txstore.pgwire.rows import Rows
-from txstore.pgwire.session import LONG_BYTES, Session
+from txstore.pgwire.rows import Row, Rows, size_of
+from txstore.pgwire.session import Session
 
 MOST_TOGETHER = 1_000
 MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values become
@@ -51,7 +51,8 @@ class Conversation:
             if kind in (QUERY, SYNC):
                 await self._guarded(self._end_implicit_block())
                 await self._ready()
-            await (self._channel.flush() if self._is_skipping else self._channel.take_turns())
+            if self._is_skipping:
+                await self._channel.flush()
 
     async def _handle(self, kind: bytes, body: bytes) -> None:
         if kind in (QUERY, PARSE, BIND, EXECUTE):  # a failed check must not follow a statement that has committed
@@ -106,8 +107,7 @@ class Conversation:
             self._complete(rows, count)
 
     async def _split(self, text: str) -> Sequence[Command]:
-        split = partial(commands.split, text)
-        return await self._session.user.parse(split) if len(text) > LONG_BYTES else split()
+        return await self._session.user.convert(len(text), partial(commands.split, text))
 
     def _may_run_together(self, found: Sequence[Command]) -> bool:
         """Returns whether these last statements of a query can be one request. Its results cannot come in pages, so
@@ -128,7 +128,8 @@ class Conversation:
                 channel.send(messages.columns(rows.columns, formats))
             with self._session.user.holding(0 if most else rows.size):
                 async for batch in rows.batches(most):
-                    channel.send(b"".join([messages.row(encode(row)) for row in batch]))
+                    size = size_of(batch) if BINARY in formats else 0
+                    channel.send(await self._session.user.convert(size, partial(_data_rows, encode, batch)))
                     count += len(batch)
                     await channel.take_turns()
         return count
@@ -144,7 +145,7 @@ class Conversation:
         if not name:
             session.statements.drop(name)
         found = await self._split(fields.string())
-        oids = [fields.integer() & 0xFFFFFFFF for _ in range(fields.count())]
+        oids = fields.numbers("I")
         fields.end()
         if len(found) > 1:
             raise refusal("42601", "cannot insert multiple commands into a prepared statement")
@@ -153,7 +154,8 @@ class Conversation:
         statement = Prepared(None, [0 if each == _UNKNOWN else each for each in oids])
         for command in found:
             session.refuse_if_failed(command)
-            statement.command = command.with_casts([types.cast_to(each) for each in oids])
+            size = len(command.sql) + 4 * len(oids)
+            statement.command = await session.user.convert(size, partial(_with_casts, command, oids))
             statement.oids += [0] * (command.count - len(oids))
             if command.kind in (READ, WRITE) and await self._channel.next_type() == SYNC:
                 await own.describe(session, replace(statement))  # the client only wants to see its errors
@@ -163,9 +165,9 @@ class Conversation:
     async def _on_bind(self, fields: Fields) -> None:
         session, name = self._session, fields.string()
         statement = session.statement(fields.string())
-        given = [fields.count() for _ in range(fields.count())]
-        cells = [fields.cell() for _ in range(fields.count())]
-        portal = Portal(statement, formats=[fields.count() for _ in range(fields.count())])
+        given, count = fields.numbers("H"), fields.count()
+        cells = await session.user.convert(4 * count, lambda: [fields.cell() for _ in range(count)])
+        portal = Portal(statement, formats=fields.numbers("H"))
         fields.end()
         if len(cells) != len(statement.oids):
             words = f"bind message supplies {len(cells)} parameters, but the statement requires {len(statement.oids)}"
@@ -175,8 +177,7 @@ class Conversation:
         formats = formats_for(given, len(cells))
         if any(format == BINARY and not oid for format, oid in zip(formats, statement.oids, strict=True)):
             await own.describe(session, statement)
-        texts, is_long = partial(_texts, cells, formats, statement.oids), fields.at > LONG_BYTES
-        portal.params = await session.user.parse(texts) if is_long else texts()
+        portal.params = await session.user.convert(fields.at, partial(_texts, cells, formats, statement.oids))
         session.portals.put(name, portal, portal.size)
         self._channel.send(messages.BOUND)
 
@@ -268,6 +269,14 @@ def _may_wait(portal: Portal) -> bool:
     """A client need not send another message before it waits for COPY to begin."""
     command = portal.statement.command
     return command is not None and command.tag != "COPY"
+
+
+def _with_casts(command: Command, oids: Sequence[int]) -> Command:
+    return command.with_casts([types.cast_to(each) for each in oids])
+
+
+def _data_rows(encode: Callable[[Row], messages.Cells], rows: list[Row]) -> bytes:
+    return b"".join([messages.row(encode(row)) for row in rows])
 
 
 def _texts(cells: messages.Cells, formats: Sequence[int], oids: Sequence[int]) -> list[str | None]:

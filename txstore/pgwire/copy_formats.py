@@ -9,6 +9,8 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
+from typing import AnyStr
 
 from nodes.errors import BadRequest
 from txstore.pgwire import binary, messages
@@ -16,6 +18,7 @@ from txstore.pgwire.errors import refusal
 from txstore.pgwire.rows import Row
 
 MALFORMED = "22P04"
+MOST_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split
 END = b"\\."  # old clients end the data with this line
 
 _SIGNATURE = b"PGCOPY\n\xff\r\n\0"
@@ -95,9 +98,14 @@ class Text(_Lines):
 
     def _fields(self, line: bytes) -> Row:
         if b"\\" not in line:
-            return [None if each == self._null else each for each in messages.decoded(line).split(self._delimiter)]
-        null, fields = self._null.encode(), self._field.findall(line + self._delimiter.encode())
+            texts = messages.decoded(line).split(self._delimiter, MOST_FIELDS)
+            return [None if each == self._null else each for each in texts]
+        null, fields = self._null.encode(), _found(self._field, line + self._delimiter.encode())
         return [None if each == null else messages.decoded(_ESCAPE.sub(_unescaped, each)) for each in fields]
+
+
+def _found(field: re.Pattern[AnyStr], line: AnyStr) -> list[AnyStr]:
+    return [each[1] for each in islice(field.finditer(line), MOST_FIELDS)]
 
 
 def _unescaped(found: re.Match[bytes]) -> bytes:
@@ -124,7 +132,7 @@ class Csv(_Lines):
         return self._quote + value.replace(self._quote, self._quote * 2) + self._quote
 
     def _fields(self, line: bytes) -> Row:
-        fields = self._field.findall(messages.decoded(line) + self._delimiter)
+        fields = _found(self._field, messages.decoded(line) + self._delimiter)
         return [None if each == self._null else self._quoted.sub(self._unquoted, each) for each in fields]
 
     def _unquoted(self, found: re.Match[str]) -> str:

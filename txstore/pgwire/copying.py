@@ -14,7 +14,7 @@ from txstore.pgwire import commands, messages, types
 from txstore.pgwire.commands import DDL, OWN, Command, Words
 from txstore.pgwire.copy_formats import MALFORMED, Format, Options, format_for
 from txstore.pgwire.errors import Fatal, refusal
-from txstore.pgwire.rows import CELL_BYTES, Row
+from txstore.pgwire.rows import CELL_BYTES, Row, size_of
 from txstore.pgwire.session import Session
 from txstore.pgwire.transactions import Transactions
 
@@ -125,12 +125,15 @@ async def _copy_out(session: Session, query: Command, options: Options, is_alone
     start = format.start  # drivers expect it in one message with the first row
     with session.user.holding(rows.size):
         async for batch in rows.batches():
-            for row in batch:
-                channel.send(messages.framed(b"d", start + format.write(row)))
-                start, count = b"", count + 1
-                await channel.take_turns()
+            channel.send(await session.user.convert(size_of(batch), partial(_copy_data, format, start, batch)))
+            start, count = start * (not batch), count + len(batch)
+            await channel.take_turns()
     channel.send((messages.framed(b"d", start + format.finish) if format.finish else b"") + messages.COPY_DONE)
     return count
+
+
+def _copy_data(format: Format, start: bytes, rows: list[Row]) -> bytes:
+    return b"".join([messages.framed(b"d", start * (not at) + format.write(row)) for at, row in enumerate(rows)])
 
 
 async def _copy_in(session: Session, table: str, targets: list[Target], options: Options) -> int:
@@ -170,7 +173,7 @@ async def _batches(session: Session, format: Format) -> AsyncIterator[list[Row]]
     async for piece in _pieces(session):
         data += piece
         if len(data) >= wanted or not piece:
-            rows = await session.user.parse(partial(format.read, data, not piece))
+            rows = await session.user.convert(len(data), partial(format.read, data, not piece))
             if len(data) > MOST_ROW_BYTES:
                 raise TooLarge(f"a row of COPY has at most {MOST_ROW_BYTES} bytes")
             wanted = len(data) + BATCH_BYTES
@@ -188,5 +191,4 @@ async def _pieces(session: Session) -> AsyncIterator[bytes]:
             raise Fatal(f"unexpected message type {kind[0]} during COPY from stdin")
         for at in range(0, len(body) if kind == b"d" else 0, BATCH_BYTES):
             yield body[at : at + BATCH_BYTES]
-        await session.channel.take_turns()
     yield b""

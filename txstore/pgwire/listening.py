@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, Protocol
@@ -24,7 +23,6 @@ from nodes.errors import StoreError, Unavailable
 from nodes.feed import Changes
 from nodes.requests import Request, Statement
 from txstore.pgwire import messages
-from txstore.pgwire.channel import TURN_S
 from txstore.pgwire.errors import Fatal
 from txstore.pgwire.users import CHECK_EVERY_S, User
 
@@ -73,12 +71,13 @@ def sending(sender: int, notifications: list[Notification]) -> list[Statement]:
     ]
 
 
-def _batch(page: Changes) -> Batch:
+def _batch(page: Changes, channels: set[str]) -> Batch:
     found = [
         Message(each.commit_ts, channel, messages.notification(each.after["sender"], channel, payload))
         for each in page.changes
         if each.after is not None
         for channel, payload in msgspec.json.decode(each.after["sent"])
+        if channel in channels
     ]
     return Batch(found, {each.channel for each in found}, size_of(found))
 
@@ -112,12 +111,9 @@ class _Audience:
 
     async def _deliver(self) -> None:
         while batch := await self._batches.get():
-            turn_ends = time.monotonic() + TURN_S
             for recipient in set().union(*[self.recipients[it] for it in self.recipients.keys() & batch.channels]):
+                await self._user.turns.take()
                 recipient.deliver(batch.messages)
-                if time.monotonic() > turn_ends:
-                    await asyncio.sleep(0)
-                    turn_ends = time.monotonic() + TURN_S
             self._behind_bytes -= batch.size
             await asyncio.sleep(0)
 
@@ -176,7 +172,8 @@ class Hub:
         try:
             while True:
                 page = await self._next(position)
-                position, batch = page.position, _batch(page)
+                channels = set[str]().union(*[each.recipients for each in self._audiences.values()])
+                position, batch = page.position, _batch(page, channels)
                 for audience in list(self._audiences.values()):
                     audience.add(batch)
         except Exception as error:

@@ -37,6 +37,11 @@ class Fields:
     def integer(self) -> int:
         return int.from_bytes(self.take(4), "big", signed=True)
 
+    def numbers(self, code: str) -> list[int]:
+        """Reads a count, and so many numbers of the type that has this `code` in the module struct."""
+        layout = f">{self.count()}{code}"
+        return list(struct.unpack(layout, self.take(struct.calcsize(layout))))
+
     def string(self) -> str:
         return decoded(self.take(self._body.find(0, self.at) + 1 - self.at or -1)[:-1])
 

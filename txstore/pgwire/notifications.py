@@ -6,7 +6,7 @@ All three take effect when their transaction commits. A session gets notificatio
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
 import msgspec
@@ -23,7 +23,7 @@ from txstore.pgwire.listening import ENTRY_BYTES, Hub, Message
 from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.transactions import Params, Transactions
-from txstore.pgwire.users import MOST_KEPT_BYTES, User
+from txstore.pgwire.users import LONG_BYTES, MOST_KEPT_BYTES, User
 
 LISTEN, UNLISTEN, NOTIFY = "LISTEN", "UNLISTEN", "NOTIFY"
 NAME_BYTES, PAYLOAD_BYTES = 63, 7_999  # as in PostgreSQL
@@ -105,6 +105,7 @@ class Notifications:
                     raise refusal("42883", "pg_notify takes a channel and a payload")
                 await self.order(NOTIFY, arguments[0] or "", arguments[1] or "")
                 count += 1
+            await self._channel.take_turns()
         return Rows("SELECT", Result([call.column], [[""] for _ in range(count)]), is_counted=True)
 
     async def commit(self) -> bool:
@@ -117,7 +118,9 @@ class Notifications:
         try:
             after = await self._channels_after(block.orders)
             self._listen(before | after)  # it must not miss its own notifications, nor any if the commit fails
-            await transactions.commit(listening.sending(self._number, sent) if sent else [])
+            is_large = block.orders[-1].size > LONG_BYTES  # it delays the feed, which all users share
+            async with self.user.notifying if is_large else nullcontext():
+                await transactions.commit(listening.sending(self._number, sent) if sent else [])
         except StoreError:
             self._listen(before)
             await transactions.roll_back()

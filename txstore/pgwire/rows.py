@@ -38,7 +38,7 @@ class Rows:
     @property
     def size(self) -> int:
         """Estimates the memory of the rows that it holds, in bytes."""
-        return _size(self._rows)
+        return size_of(self._rows)
 
     async def batches(self, most: int = 0) -> AsyncIterator[list[Row]]:
         """Yields the next `most` rows, or all."""
@@ -69,7 +69,7 @@ class Rows:
         while self._cursor:
             page = await self._page()
             self._rows += page
-            if (size := size + _size(page)) > MOST_LOADED_BYTES:
+            if (size := size + size_of(page)) > MOST_LOADED_BYTES:
                 words = f"a cursor of a transaction that takes locks has at most {MOST_LOADED_BYTES >> 20} MiB"
                 raise TooLarge(f"{words}: use BEGIN READ ONLY")
 
@@ -80,5 +80,5 @@ class Rows:
         return page.rows
 
 
-def _size(rows: list[Row]) -> int:
+def size_of(rows: list[Row]) -> int:
     return sum([CELL_BYTES + len(each or "") for row in rows for each in row]) + CELL_BYTES * len(rows)

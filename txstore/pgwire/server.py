@@ -11,13 +11,14 @@ import logging
 import resource
 import secrets
 import signal
+import sys
 from collections import Counter
 from contextlib import suppress
 
 from django.conf import settings
 
 from nodes.client.aio import Cluster
-from nodes.errors import NotSupported, StoreError, Unavailable
+from nodes.errors import StoreError, Unavailable
 from txstore.accounts.attempts import caller_at
 from txstore.config.home import HomeError
 from txstore.pgwire import messages, startup, users
@@ -35,6 +36,7 @@ ABANDONED_S = 1.0  # a statement may still end for this long after its client ha
 NODE_CONNECTIONS = 512  # to each node
 LOOK_EVERY_S = 5.0  # for nodes that have joined or left
 STOP_S = 3.0
+SWITCH_S = 0.001  # the event loop waits this long for a thread that converts, after each of its system calls
 
 log = logging.getLogger("txstore.pgwire")
 
@@ -54,6 +56,7 @@ class Server:
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT, and then rolls back the open transactions."""
         loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+        sys.setswitchinterval(SWITCH_S)
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
@@ -147,12 +150,7 @@ class Server:
         key = number.to_bytes(4, "big") + secrets.token_bytes(4)
         session = Session(user, number, channel, lambda: self._client(user.account.id), self._hub)
         for name, value in given.items():
-            try:
-                session.settings.start_with(name, value)
-            except NotSupported as error:
-                if name != "timezone":  # JDBC always sends that of its machine
-                    raise
-                session.transactions.warn("WARNING", "01000", str(error))
+            session.settings.start_with(name, value)
         channel.send(messages.framed(b"K", key))
         loop, abandon = asyncio.get_running_loop(), session.transactions.interrupts.abandon
         channel.on_closed = lambda: loop.call_later(ABANDONED_S, abandon)

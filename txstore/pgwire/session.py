@@ -17,10 +17,9 @@ from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.transactions import Params, Transactions
-from txstore.pgwire.users import Kept, User
+from txstore.pgwire.users import LONG_BYTES, Kept, User
 
 MOST_BYTES = 16 << 20  # of a message
-LONG_BYTES = 20_000
 
 (_SETTING,) = commands.split("SELECT current_setting($1, true)")
 
@@ -30,6 +29,7 @@ class Session:
 
     def __init__(self, user: User, number: int, channel: Channel, client: Callable[[], Cluster], hub: Hub) -> None:
         self.user, self.number, self.channel = user, number, channel
+        channel.turns = user.turns
         self.settings = Settings(user.account.name)
         locks = advisory.Locks(user, client, self._on_lock_lost)
         self.transactions = Transactions(
@@ -63,7 +63,9 @@ class Session:
             except TooManyRequests as error:
                 raise Fatal(str(error), error.sqlstate) from None
             self._message_bytes = 2 * length
-        return await self.channel.message(MOST_BYTES)
+        message = await self.channel.message(MOST_BYTES)
+        await self.channel.take_turns()
+        return message
 
     def _release_message(self) -> None:
         self.user.kept_bytes, self._message_bytes = self.user.kept_bytes - self._message_bytes, 0

@@ -60,17 +60,15 @@ async def first_words(channel: Channel, tls: Tls | None) -> dict[str, str] | Can
 
 async def log_in(channel: Channel, parameters: dict[str, str], tls: Tls | None) -> Account:
     """Raises Fatal unless the client knows the password of a user who may read."""
-    name = parameters.get("user", "")[:200]
-    account = await users.in_thread(users.LOG_INS, lambda: users.look_up(username=name))
+    name, address = parameters.get("user", "")[:200], caller_at(channel.address)
+    account = await users.for_stranger(address, lambda: users.look_up(username=name))
     binding = tls.binding if tls is not None and channel.is_encrypted else b""
     exchange = scram.Exchange(name, account and account.verifier, binding)
     try:
         mechanisms = [scram.BOUND, scram.PLAIN] if binding else [scram.PLAIN]
         first = Fields(await _ask(channel, _SASL, messages.strings(*mechanisms, "")))
         final = await _ask(channel, _CHALLENGE, exchange.challenge(first.string(), first.cell() or b""))
-        proof = await users.in_thread(
-            users.LOG_INS, lambda: _counted(exchange, final, name, caller_at(channel.address))
-        )
+        proof = await users.for_stranger(address, lambda: _counted(exchange, final, name, address))
     except ValueError as error:
         raise Fatal(str(error)) from None
     if proof is None or account is None:

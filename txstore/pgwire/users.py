@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Generic, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 from django.contrib.auth.models import User as DjangoUser
 from django.db import Error, connection
@@ -19,18 +20,21 @@ from nodes.errors import TooManyRequests, Unavailable
 from txstore.accounts import scram
 from txstore.models import READ, WRITE
 from txstore.pgwire.errors import Fatal
+from txstore.pgwire.turns import Turns
 
 CHECK_EVERY_S = 5.0
 MOST_CONNECTIONS = 1_000
 MOST_REQUESTS = 64  # more statements outside transactions wait, so that they cannot take all connections to the nodes
 MOST_KEPT_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
 ENTRY_BYTES = 1_000
+LONG_BYTES = 5_000  # converting more than this could hold up the event loop
 
 T = TypeVar("T")
 
 # Strangers can keep the first thread busy, so the checks of open sessions have their own.
-LOG_INS, _CHECKS = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
-_PARSING = ThreadPoolExecutor(2, "parses")
+_LOG_INS, _CHECKS = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
+_CONVERTING = ThreadPoolExecutor(8, "converts")
+_logging_in = WeakValueDictionary[str, asyncio.Lock]()  # by address
 
 
 class Account(NamedTuple):
@@ -41,7 +45,13 @@ class Account(NamedTuple):
     verifier: scram.Verifier | None
 
 
-async def in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+async def for_stranger(address: str, function: Callable[[], T]) -> T:
+    """Runs a step of a log-in. The addresses take turns. Raises Unavailable."""
+    async with _logging_in.setdefault(address, asyncio.Lock()):
+        return await _in_thread(_LOG_INS, function)
+
+
+async def _in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
     """Runs a function that may use Django's database or cache. Raises Unavailable."""
     return await asyncio.get_running_loop().run_in_executor(thread, _guarded, function)
 
@@ -69,8 +79,9 @@ class User:
         self.account = account
         self.connections = self.kept_bytes = self.advisory_locks = 0
         self.requests = asyncio.Semaphore(MOST_REQUESTS)
+        self.turns, self.notifying = Turns(), asyncio.Lock()
         self._checked_at = time.monotonic()
-        self._checking, self._parsing = asyncio.Lock(), asyncio.Lock()
+        self._checking, self._converting = asyncio.Lock(), asyncio.Lock()
 
     def update(self, account: Account) -> None:
         self.account, self._checked_at = account, time.monotonic()
@@ -80,15 +91,17 @@ class User:
         if time.monotonic() > self._checked_at + CHECK_EVERY_S:
             async with self._checking:
                 if time.monotonic() > self._checked_at + CHECK_EVERY_S:
-                    found = await in_thread(_CHECKS, lambda: look_up(pk=self.account.id))
+                    found = await _in_thread(_CHECKS, lambda: look_up(pk=self.account.id))
                     self.update(found or self.account._replace(may_read=False, may_write=False))
         if not self.account.may_read:
             raise Fatal(f'the user "{self.account.name}" may not read the store any more', "28000")
 
-    async def parse(self, function: Callable[[], T]) -> T:
-        """Runs long work in a thread, so that other connections go on. A user has one such work at a time."""
-        async with self._parsing:
-            return await asyncio.get_running_loop().run_in_executor(_PARSING, function)
+    async def convert(self, size: int, function: Callable[[], T]) -> T:
+        """Runs a function that works on `size` bytes. Long work gets a thread, of which a user has one at a time."""
+        if size <= LONG_BYTES:
+            return function()
+        async with self._converting:
+            return await asyncio.get_running_loop().run_in_executor(_CONVERTING, function)
 
     def reserve(self, size: int) -> None:
         """Counts memory that the user holds. Raises TooManyRequests."""

@@ -115,12 +115,13 @@ def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str |
         return f"pg_moment_shifted({moment}, {rest})"
     if key == ("date_trunc", TEXT, TIMESTAMPTZ) and constants[0] == "day":
         return f"pg_from_local({day}, {zone})".replace("{0}", "{1}")
-    return {
+    casts: dict[tuple[str, ...], str] = {
         ("text", TIMESTAMPTZ): f"pg_local_text({{0}}, {zone})",
         ("date", TIMESTAMPTZ): day,
         ("timestamp", TIMESTAMPTZ): local,
         **{("timestamptz", type): f"pg_from_local({{0}}, {zone})" for type in (DATE, TIMESTAMP)},
-    }.get(key)
+    }
+    return casts.get(key)
 
 
 def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:
