@@ -66,7 +66,8 @@ def keyed(request: Request, user: int) -> Keyed | None:
     except ValueError as error:
         raise BadRequest(f"{error}; nothing happened") from error
     statements = [(each.sql, each.params, each.expect_rows) for each in request.statements if not each.of_program]
-    content = _encoder.encode((statements, request.read_only))
+    zones = [each.zone for each in request.statements if each.zone]  # without any, a digest is as in older versions
+    content = _encoder.encode((statements, request.read_only, *zones))
     return Keyed(request.key.lower(), key, hashlib.blake2b(content, digest_size=16).digest())
 
 

@@ -124,6 +124,11 @@ class Helper(asyncio.Protocol):
     def is_starved(self) -> bool:
         return any(each.is_starved for each in self._processes)
 
+    @property
+    def pressing(self) -> Lane | None:
+        """Returns the lane of its task, if that competes with the node for the CPU."""
+        return None if self.asked is None or self.is_low or self.slept_s else self.asked.lane
+
     def is_asleep(self) -> bool:
         """Returns whether its task sleeps, in PostgreSQL or for a lock. Its process in PostgreSQL may have ended."""
         states = (each.state() for each in reversed(self._processes))

@@ -9,7 +9,7 @@ lowered, which cannot be undone. If enough long tasks run already, it is stopped
 task has any effect, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
 
 A *crowd* could keep all helpers busy with tasks that are not yet known to be long. So only a few such *pressing* tasks
-run at once then, and they count as long sooner. Lanes that have been modest do not wait for them. A new helper is slow
+run at once then, and they count as long sooner. Lanes that have been modest take their own turns. A new helper is slow
 until PostgreSQL has filled its caches, and a crowd uses up warm ones all the time. So one is *kept* for modest lanes.
 
 *Invariants*: `then` is called exactly once, after `ask` has returned, unless the task is cancelled first. A lane has at
@@ -38,7 +38,7 @@ from nodes.helpers.tasks import Answer, Task
 MOST = 16  # helper processes per node; they share the CPU time that the node itself leaves
 MOST_LOW = 12  # no more low ones are started, so that light lanes find one
 MOST_LONG = 10
-MOST_PRESSING = max(1, (os.cpu_count() or 1) // 2)  # in a crowd
+MOST_PRESSING = max(1, (os.cpu_count() or 1) // 2)  # in a crowd; modest lanes have as many again
 MANY_LOW = 5  # this many busy ones would delay the node even at the lowest priority, so they are starved
 CROWD = 3  # this many users with tasks are a crowd
 OF_ONE_LANE = 2
@@ -134,13 +134,11 @@ class Helpers:
         count = min(len(self._waiting[queue]), OF_ONE_LANE - self._working.get(queue.lane, 0))
         if queue.is_long:
             return min(count, MOST_LONG - self._count_long())
-        if not self._is_crowded or self._needs_low(queue) or self._debts.is_modest(queue.lane):
+        if not self._is_crowded or self._needs_low(queue):
             return count
-        return max(0, min(count, MOST_PRESSING - sum(map(self._is_pressing, self._helpers))))
-
-    def _is_pressing(self, helper: Helper) -> bool:
-        asked = helper.asked
-        return asked is not None and not (helper.is_low or helper.slept_s or self._debts.is_modest(asked.lane))
+        pressing = [each.pressing for each in self._helpers if each.pressing is not None]
+        is_modest = self._debts.is_modest(queue.lane)
+        return max(0, min(count, MOST_PRESSING - sum(self._debts.is_modest(it) == is_modest for it in pressing)))
 
     def _count_long(self) -> int:
         return sum(each.asked is not None and each.asked.is_long for each in self._helpers)
@@ -201,7 +199,7 @@ class Helpers:
         """Lowers a busy helper whose task has become long, or has that task wait."""
         if (asked := helper.asked) is None:
             return
-        was_pressing = self._is_pressing(helper)
+        was_pressing = helper.pressing is not None
         if helper.is_asleep():
             helper.slept_s += WATCH_S
         if not asked.is_long and self._is_long(helper):
@@ -217,7 +215,7 @@ class Helpers:
         if helper.is_low and sum(each.is_low and each.asked is not None for each in self._helpers) >= MANY_LOW:
             helper.starve()
         helper.timer = self._loop.call_later(WATCH_S, self._look_at, helper)
-        if was_pressing and not self._is_pressing(helper):
+        if was_pressing and helper.pressing is None:
             self._hand_out()
 
     def _is_long(self, helper: Helper) -> bool:

@@ -60,7 +60,10 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
 
 
 def _shows_stored_offsets(plan: Plan) -> bool:
-    """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone."""
+    """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone.
+    It cannot skip locked rows, so such a statement shows the same times in UTC."""
+    if isinstance(plan.fast, Search) and plan.fast.locking is not None and plan.fast.locking.wait == SKIP_LOCKED:
+        return False
     return bool(plan.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
 
 

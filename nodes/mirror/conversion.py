@@ -80,7 +80,7 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
             table = over.source if over.copies else over.target
             added = [column.older_value for column in table.columns[len(over.source.columns) :]]
             script, data = filling.filling(table, [row + added for row in stored], over.target.sql_name, over.names)
-            zone = filling.in_zone(self.request.zone)  # the defaults of new columns may need it
+            zone = filling.in_zone(self.request.zone) if over.copies else ""  # the defaults of new columns may need it
             connection.run("; ".join(["SELECT txstore_disarm()", *settings, zone, script]), [data])
         filling.back_to_utc(connection, self.request.zone, [over.target])
 

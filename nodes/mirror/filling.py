@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from nodes.errors import ConstraintViolation
 from nodes.mirror.connection import Connection, Result, string
+from nodes.mirror.mirror import FIRST_USER_ID
 from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.gather import indexes
@@ -17,8 +18,11 @@ from nodes.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
 
-_CHECKS = """SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
-    WHERE conrelid = {}::regclass AND contype = 'c' AND conenforced"""
+# A cast to a user's own type checks the constraints of its domains.
+_CHECKS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
+    WHERE conrelid = {{0}}::regclass AND contype = 'c' AND conenforced
+    UNION ALL SELECT attname, format('num_nulls(%I::text::%s) >= 0', attname, atttypid::regtype) FROM pg_attribute
+    WHERE attrelid = {{0}}::regclass AND atttypid >= {FIRST_USER_ID}"""
 _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"})
 
 
@@ -54,7 +58,7 @@ def back_to_utc(connection: Connection, zone: str, tables: Iterable[TableDef] = 
     if not zone:
         return
     connection.run("SET LOCAL TimeZone = 'UTC'")
-    for table in [each for each in tables if each.checks]:
+    for table in tables:
         for name, condition in connection.rows(_CHECKS.format(string(table.sql_name))):
             if connection.rows(f"SET LOCAL txstore.now = ''; SELECT 1 FROM {table.sql_name} WHERE NOT ({condition})"):
                 words = f'a row of relation "{table.name}" violates check constraint "{name}" in the time zone UTC'

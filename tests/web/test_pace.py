@@ -77,6 +77,15 @@ def test_a_crowd_of_costly_callers_gets_no_more_time_than_a_few(callers: int) ->
     assert scene.refused["dora"] == 0
 
 
+def test_a_user_of_the_admin_does_not_wait_for_a_crowd() -> None:
+    scene = Scene(**{f"user {number}": 2 * CHEAP_S for number in range(40)})
+    scene.run(10)
+    for caller in ("admin", "other"):
+        scene.pace.used(caller, 0.3, is_admin=caller == "admin")
+    scene.run(2)
+    assert (scene.pace.may_begin("admin"), scene.pace.may_begin("other")) == (True, False)
+
+
 @pytest.mark.parametrize(
     ("debts", "seconds", "left"),
     [({}, 1.0, {}), ({"a": 0.5, "b": 0.4}, 1.0, {}), ({"a": 0.2, "b": 9.0, "c": 9.0}, 1.0, {"b": 8.6, "c": 8.6})],

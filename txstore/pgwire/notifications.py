@@ -119,7 +119,7 @@ class Notifications:
             after = await self._channels_after(block.orders)
             self._listen(before | after)  # it must not miss its own notifications, nor any if the commit fails
             is_large = block.orders[-1].size > LONG_BYTES  # it delays the feed, which all users share
-            async with self.user.notifying if is_large else nullcontext():
+            async with self.user.notifying[block.open is not None] if is_large else nullcontext():
                 await transactions.commit(listening.sending(self._number, sent) if sent else [])
         except StoreError:
             self._listen(before)

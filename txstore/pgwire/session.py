@@ -179,7 +179,7 @@ class Session:
             return ",".join(each.name for each in (await self.transactions.client().shards())[1:])
         if name in self.settings:
             return self.settings[name]
-        (((value,),),) = [batch async for batch in (await self.transactions.run(_SETTING, [name], True)).batches()]
+        value = await self.transactions.evaluate(_SETTING, [name])
         if value is None and not may_miss:
             raise refusal("42704", f'unrecognized configuration parameter "{name:.80}"')
         return value

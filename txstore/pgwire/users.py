@@ -79,7 +79,10 @@ class User:
         self.account = account
         self.connections = self.kept_bytes = self.advisory_locks = 0
         self.requests = asyncio.Semaphore(MOST_REQUESTS)
-        self.turns, self.notifying = Turns(), asyncio.Lock()
+        self.turns = Turns()
+        # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
+        # which may be waiting for its locks. So the key says whether the session has one.
+        self.notifying = {False: asyncio.Lock(), True: asyncio.Lock()}
         self._checked_at = time.monotonic()
         self._checking, self._converting = asyncio.Lock(), asyncio.Lock()
 

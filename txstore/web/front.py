@@ -4,6 +4,7 @@ An unknown token is checked before the body is read. So strangers use few thread
 server read large bodies.
 
 `/healthz`, `/readyz` and `/metrics` are the same for all callers, so concurrent requests share one thread's answer.
+While callers are being slowed down, later requests get it too, for up to SHARED_S.
 
 *Left out*: a body without a Content-Length, or over the limit, is not read. Django refuses it by its headers.
 """
@@ -170,11 +171,12 @@ class Front:
             job.enter()
 
     def _may_share(self, job: Job) -> bool:
-        """A finished answer is used again for a moment while the server is crowded."""
+        """A good answer is used again for a moment while the server is crowded."""
         if not job.answer.done():
             return True
-        is_answered = not job.answer.cancelled() and job.answer.result() is not None
-        return is_answered and self._pace.is_slowing and time.monotonic() < job.arrived + SHARED_S
+        if job.answer.cancelled() or (answer := job.answer.result()) is None or job.scope["query_string"]:
+            return False
+        return answer.status == 200 and self._pace.is_slowing and time.monotonic() < job.arrived + SHARED_S
 
     def _start(self, job: Job) -> None:
         job.begin()
@@ -199,7 +201,8 @@ class Front:
         """Finishes the job on the event loop."""
         self._threads.done()
         name, allowance = job.caller.name, ALLOWANCE if job.caller.is_known else STRANGER_ALLOWANCE
-        self._pace.used(name, cpu_s + (CANCELLED_S if job.work.is_cancelled else 0.0), allowance)
+        charged_s = cpu_s + (CANCELLED_S if job.work.is_cancelled else 0.0)
+        self._pace.used(name, charged_s, allowance, is_admin=job.lane is self._pages)
         if answer is not None:
             job.caller = self._callers.learn(job.caller, environ, answer.status)
         job.finish(answer)

@@ -11,7 +11,7 @@ from nodes.sql.fast.expressions import Names, Scope, Typed, Untranslatable, cons
 from nodes.sql.fast.routes import Pool, route, where
 from nodes.sql.fast.select import plan_select
 from nodes.sql.plan import Insert, Search, Texts
-from nodes.sql.schema import TABLE, ForeignKey, Index, TableDef
+from nodes.sql.schema import TABLE, TIMESTAMPTZ, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
 
 KINDS = {"1": "select", "2": "update", "3": "insert", "4": "delete", "5": "merge"}  # PostgreSQL's CmdType
@@ -37,7 +37,7 @@ def plan_fast(query: Node, table: TableDef | None, entries: Entries, names: Name
     assert table is not None, "a write has a table"
     result = [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]
     returning = f" RETURNING {', '.join(result)}" if result else ""
-    if kind != "delete" and (_is_checked_by_postgres(table) or (kind == "insert" and table.has_hidden_key)):
+    if kind != "delete" and (_is_checked_by_postgres(table, names.zone) or (kind == "insert" and table.has_hidden_key)):
         raise Untranslatable
     if kind == "insert":
         _refuse_ties(entries, table, table.visible, as_parent=False)
@@ -45,7 +45,11 @@ def plan_fast(query: Node, table: TableDef | None, entries: Entries, names: Name
     return _change(scope, query, table, entries, returning)
 
 
-def _is_checked_by_postgres(table: TableDef) -> bool:
+def _is_checked_by_postgres(table: TableDef, zone: str) -> bool:
+    """The engine evaluates checks in UTC."""
+    zoned = [column.sql for column in table.columns if zone and column.type == TIMESTAMPTZ]
+    if any(name in check.expression for name in zoned for check in table.checks):
+        return True
     return any(column.is_generated for column in table.columns) or not all(check.expression for check in table.checks)
 
 

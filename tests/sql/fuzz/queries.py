@@ -181,8 +181,12 @@ class Queries:
         left = self.joined(depth, split)
         is_lateral = word in ("JOIN", "LEFT JOIN") and self.chance(0.3)
         right = self.source(depth, left.items * is_lateral) if split == count - 1 else self.joined(depth, count - split)
+        kinds = {each.kind for each in right.items}
+        if word == "FULL JOIN" and kinds.isdisjoint(each.kind for each in left.items):
+            word = "LEFT JOIN"  # PostgreSQL can plan a full join only with an equality between its sides
         both = Source("", left.items + right.items, [*left.hints, *right.hints])
-        parts = [self.link(left.items, right.items, "=" if word == "FULL JOIN" or self.chance(0.93) else "<")]
+        linked = [each for each in left.items if word != "FULL JOIN" or each.kind in kinds]
+        parts = [self.link(linked, right.items, "=" if word == "FULL JOIN" or self.chance(0.93) else "<")]
         parts += [self.link(left.items, right.items)] if self.chance(0.15) else []
         parts += [self.condition(both, 0)] if self.chance(0.25) else []
         condition = "true" if right.sql.startswith("LATERAL") and self.chance(0.7) else " AND ".join(parts)
