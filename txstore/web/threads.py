@@ -5,7 +5,7 @@ A new thread starts only when all others are busy. `ThreadPoolExecutor` took a f
 
 from __future__ import annotations
 
-import threading
+from _thread import start_new_thread
 from collections.abc import Callable
 from queue import SimpleQueue
 
@@ -22,7 +22,7 @@ class Threads:
         self._busy += 1
         if self._busy > self._count:
             self._count += 1
-            threading.Thread(target=self._work, name=f"request {self._count}", daemon=True).start()
+            start_new_thread(self._work, ())  # Thread.start would block the event loop until the thread has run
         self._tasks.put(task)
 
     def done(self) -> None:
