@@ -1,7 +1,4 @@
-"""One user floods the SQL server, while another one keeps getting answers.
-
-The tests count answers instead of timing them: the other user must get many while the flood's work is under way.
-"""
+"""One user floods the SQL server, while another one keeps getting answers."""
 
 from __future__ import annotations
 
@@ -65,7 +62,9 @@ def test_a_user_gets_no_more_of_the_loop_with_more_connections() -> None:
         async def flood() -> None:
             for _ in range(2):
                 await greedy.take()
-                time.sleep(1.1 * TURN_S)
+                until = time.monotonic() + 1.1 * TURN_S
+                while time.monotonic() < until:
+                    pass
                 done.append("greedy")
 
         async def ask() -> None:
