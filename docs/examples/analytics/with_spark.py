@@ -29,5 +29,5 @@ def revenue(ts: int, shards: list[str]) -> tuple[Revenue, int]:
     with builder.getOrCreate() as spark:
         parts = reduce(DataFrame.union, [part(spark, ts, shard) for shard in shards])
         payments = parts.toDF("day", "customer", "amount")
-        sums = payments.groupBy("day", "customer").agg(functions.sum("amount")).collect()
+        sums = payments.groupBy("day", "customer").agg(functions.sum("amount").cast("DECIMAL(20, 2)")).collect()
         return {(day, customer): amount for day, customer, amount in sums}, payments.rdd.getNumPartitions()
