@@ -23,7 +23,7 @@ class Backend(Watched):
     """Stands for a process of the private PostgreSQL. Raises ProcessLookupError if that has already ended."""
 
     def __init__(self, pid: int) -> None:
-        super().__init__(pid, has_own_session=True)
+        super().__init__(pid)
         self._handle = os.pidfd_open(pid)  # unlike the pid, this never comes to mean another process
 
     def abandon(self, loop: asyncio.AbstractEventLoop) -> None:

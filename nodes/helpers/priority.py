@@ -16,9 +16,8 @@ RUNNABLE, ASLEEP, ENDED = "R", "S", ""
 class Watched:
     """Stands for a process, which may end at any time."""
 
-    def __init__(self, pid: int, has_own_session: bool = False) -> None:
+    def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._has_own_session = has_own_session
         self._counted = 0.0
         self.is_starved = False  # it runs only when no other process wants the CPU
         self._is_lowered = False
@@ -49,7 +48,7 @@ class Watched:
 
     def _set_session_priority(self, niceness: int) -> None:
         """Linux may schedule a session as a group, and allows only ten changes of groups a second. Raises OSError."""
-        if self._has_own_session:
+        if os.getsid(self.pid) == self.pid:  # each process of PostgreSQL has a session of its own
             Path(f"/proc/{self.pid}/autogroup").write_text(str(niceness))
 
     def starve(self) -> None:

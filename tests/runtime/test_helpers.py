@@ -10,6 +10,7 @@ import socket
 import subprocess
 from collections.abc import Callable
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -20,7 +21,7 @@ from nodes.errors import StoreError
 from nodes.helpers import backend, debts, pool
 from nodes.helpers import helper as helper_module
 from nodes.helpers.pool import Helpers
-from nodes.helpers.priority import LOWEST, Watched
+from nodes.helpers.priority import LOWEST, SESSION_NICENESS, Watched
 from nodes.helpers.tasks import Answer, Connected, MergeRows, Ready, Task, Upkeep, replies
 from nodes.wire.frames import encode_frame
 
@@ -334,6 +335,15 @@ def test_the_new_tasks_of_a_crowd_take_turns_at_the_normal_priority(monkeypatch:
             await gets_task(await scene.new_helper())
 
     asyncio.run(play())
+
+
+def test_lowering_a_process_leaves_the_session_of_others_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    written: list[str] = []
+    monkeypatch.setattr(Path, "write_text", lambda file, text: written.append(f"{file} {text}"))
+    for has_own_session in (False, True):
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=has_own_session) as process:
+            Watched(process.pid).lower()
+    assert written == [f"/proc/{process.pid}/autogroup {niceness}" for niceness in (SESSION_NICENESS, LOWEST)]
 
 
 def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
