@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from threading import get_ident
+import os
 from typing import Any
 
 import pytest
@@ -14,7 +14,7 @@ from django.test import Client
 
 from tests.api.conftest import FakeCluster
 from tests.api.test_errors import check_problem
-from txstore.accounts import attempts
+from txstore.accounts import attempts, hashing
 from txstore.accounts.password_forms import ADDRESS, PERIOD_S, USER, USER_AT_ADDRESS
 from txstore.api.auth import WRONG_TOKENS
 from txstore.config import environment
@@ -80,10 +80,10 @@ def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
     settings.PASSWORD_HASHERS = ["txstore.accounts.hashing.Hasher"]
     olga.set_password(PASSWORD)
     olga.save()
-    threads, encode = [], PBKDF2PasswordHasher.encode
-    monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *args: threads.append(get_ident()) or encode(*args))
+    seen, encode, own = [], PBKDF2PasswordHasher.encode, os.nice(0)
+    monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *args: seen.append(os.nice(0)) or encode(*args))
     assert [log_in(client).status_code, log_in(client, PASSWORD).status_code] == [200, 302]
-    assert [thread == get_ident() for thread in threads] == [True, False]
+    assert seen == [own, min(own + hashing.NICENESS, 19)], "each thread has its own priority"
 
 
 def test_setting_the_clock_back_does_not_extend_a_lockout(client: Any, clock: Clock) -> None:
