@@ -22,8 +22,8 @@ CORES := tests/contract tests/core tests/sim tests/storage
 # services), curl, strace (to see what reached the disk), patch (planted bugs), a browser, libfaketime (wrong clocks), a
 # compiler for the nodes, Prometheus, Alertmanager, and Java with the JDBC driver.
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
-TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromium fonts-dejavu-core libfaketime \
-	gcc python3-dev prometheus prometheus-alertmanager $(JDBC_PACKAGES)
+TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromium-headless-shell fonts-dejavu-core \
+	libfaketime gcc python3-dev prometheus prometheus-alertmanager $(JDBC_PACKAGES)
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
 	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \

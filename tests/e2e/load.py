@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import random
 import threading
-import time
 from typing import Any
 
 from nodes.client import Cluster
@@ -29,7 +28,8 @@ def transfer(client: Cluster, source: int, target: int) -> Any:
 
 
 class Load:
-    """Runs `threads` clients between `start` and `stop`, and ignores their errors."""
+    """Runs `threads` clients between `start` and `stop`, and ignores their errors. Each makes about four transfers a
+    second, which leaves the machine to the browser."""
 
     def __init__(self, cluster: LocalCluster, threads: int = 3) -> None:
         self._cluster = cluster
@@ -51,7 +51,7 @@ class Load:
             while not self._is_over.is_set():
                 with contextlib.suppress(StoreError):
                     self._step(client, rng)
-                time.sleep(rng.random() * 0.05)
+                self._is_over.wait(rng.random() * 0.5)
 
     def _step(self, client: Cluster, rng: random.Random) -> None:
         source, target = rng.sample(range(1, ACCOUNTS + 1), 2)
