@@ -179,7 +179,7 @@ def _open(home: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
             connection = _connect(home, "txstore", database)
         claimed = None
         with suppress(psycopg.OperationalError):
-            claimed = cells(connection.exec_(b"SELECT txstore_claim()")) if _is_open(connection) else None
+            claimed = cells(connection.exec_(b"CALL txstore_claim(NULL)")) if _is_open(connection) else None
         if claimed == [[b"t"]]:
             return slot, connection
         why = connection.error_message.decode(errors="replace")

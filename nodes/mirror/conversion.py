@@ -55,7 +55,7 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
             self._refuse_older_sequences(mirror)
             if self.rivals:
                 script, data = filling.filling(over.target, rows.unpack(over.target, self.rivals))
-                mirror.connection.run(f"SELECT txstore_disarm(); SET CONSTRAINTS ALL IMMEDIATE; {script}", [data])
+                mirror.connection.run(f"CALL txstore_disarm(); SET CONSTRAINTS ALL IMMEDIATE; {script}", [data])
         finally:
             mirror.roll_back({source.sql_name: len(stored)})
             mirror.roll_back()
@@ -71,17 +71,17 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         load_concerned(mirror, words_of(self.request))
         script, data = filling.filling(over.source, stored) if over.names is None else ("", b"")
         clock = filling.clock(self.request.now_us)
-        connection.run(f"BEGIN; DISCARD SEQUENCES; SELECT txstore_distrust(); {script}; {clock}", [data])
+        connection.run(f"BEGIN; DISCARD SEQUENCES; CALL txstore_distrust(); {script}; {clock}", [data])
         for number, sql in enumerate(self.request.statements):
             run_ddl(mirror, number, sql, self.request.zone)
-        connection.run("SELECT txstore_validate()")
+        connection.run("CALL txstore_validate()")
         if over.names is not None:
             settings = [f"SELECT {setting(*each)}" for each in zip(over.sequences, self.counters, strict=True)]
             table = over.source if over.copies else over.target
             added = [column.older_value for column in table.columns[len(over.source.columns) :]]
             script, data = filling.filling(table, [row + added for row in stored], over.target.sql_name, over.names)
             zone = filling.in_zone(self.request.zone) if over.copies else ""  # the defaults of new columns may need it
-            connection.run("; ".join(["SELECT txstore_disarm()", *settings, zone, script]), [data])
+            connection.run("; ".join(["CALL txstore_disarm()", *settings, zone, script]), [data])
         filling.back_to_utc(connection, self.request.zone, [over.target])
 
     def _refuse_older_sequences(self, mirror: Mirror) -> None:

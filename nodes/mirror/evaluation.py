@@ -128,7 +128,7 @@ class _Evaluation:
         try:
             self._fill()
             for at, each in enumerate(self._written):
-                connection.run(f"SELECT txstore_divert({string(each.table.sql_name)}, 'txstore_new{at}')")
+                connection.run(f"CALL txstore_divert({string(each.table.sql_name)}, 'txstore_new{at}')")
             connection.execute(self._plan.sql, self._params(), MAX_BYTES)
             filling.back_to_utc(connection, self._plan.zone)
             for at, each in enumerate(self._written):

@@ -150,7 +150,7 @@ class Mirror:
         held = {each.name: Held(_digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
         rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
-        disarm = ["SELECT txstore_disarm()"] if has_checks else []
+        disarm = ["CALL txstore_disarm()"] if has_checks else []
         self._commit([*(each.script for each in entries), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
         self._held |= held
 

@@ -1,5 +1,6 @@
 -- Prepares the database from which each helper's database is copied (server.py).
--- Our own objects are in pg_catalog, so that tools do not show them.
+-- Our own objects are in pg_catalog, so that tools do not show them. Those that change something are procedures:
+-- a user's statement can call any function, but CALL is refused.
 
 CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
 GRANT CREATE ON SCHEMA public TO txstore;
@@ -34,9 +35,9 @@ END $$;
 CREATE TABLE pg_catalog.txstore_held (name text PRIMARY KEY, held jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_held OWNER TO txstore;
 
--- Takes over a database. Returns false if the session of a helper that was killed is still working in it.
--- Every function with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
-CREATE FUNCTION pg_catalog.txstore_claim() RETURNS bool SECURITY DEFINER LANGUAGE plpgsql
+-- Takes over a database, unless the session of a helper that was killed is still working in it.
+-- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
+CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
     PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename = 'txstore';
@@ -45,12 +46,12 @@ CREATE FUNCTION pg_catalog.txstore_claim() RETURNS bool SECURITY DEFINER LANGUAG
         EXECUTE format('GRANT CREATE ON DATABASE %1$I TO txstore; REVOKE TEMPORARY ON DATABASE %1$I FROM PUBLIC',
             current_database());
     END IF;
-    RETURN true;
-EXCEPTION WHEN lock_not_available THEN RETURN false;
+    is_claimed := true;
+EXCEPTION WHEN lock_not_available THEN is_claimed := false;
 END $$;
 
 -- txstore checks foreign keys, because the mirror lacks most rows. PostgreSQL only carries out their actions.
-CREATE FUNCTION pg_catalog.txstore_disarm() RETURNS void SECURITY DEFINER LANGUAGE plpgsql
+CREATE PROCEDURE pg_catalog.txstore_disarm() SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE each record; BEGIN
     FOR each IN SELECT tgrelid::regclass, tgname FROM pg_trigger
@@ -59,26 +60,26 @@ DECLARE each record; BEGIN
 END $$;
 
 -- Keeps ALTER TABLE from checking the existing foreign keys again.
-CREATE FUNCTION pg_catalog.txstore_distrust() RETURNS void SECURITY DEFINER LANGUAGE sql
+CREATE PROCEDURE pg_catalog.txstore_distrust() SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS
     $$ UPDATE pg_constraint SET convalidated = false WHERE contype = 'f' AND oid >= 16384 $$;
 
 -- Checks the rows against the constraints that were added as NOT VALID. txstore checks foreign keys itself.
-CREATE FUNCTION pg_catalog.txstore_validate() RETURNS void LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
+CREATE PROCEDURE pg_catalog.txstore_validate() LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
     FOR each IN SELECT conrelid::regclass, conname FROM pg_constraint
         WHERE oid >= 16384 AND conrelid <> 0 AND contype IN ('c', 'n') AND NOT convalidated
     LOOP EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', each.conrelid, each.conname); END LOOP;
 END $$;
 
 -- Drops the CHECK and NOT NULL constraints of a table, for rows that are older than they are.
-CREATE FUNCTION pg_catalog.txstore_relax(target regclass) RETURNS void LANGUAGE plpgsql AS $$ DECLARE each name; BEGIN
+CREATE PROCEDURE pg_catalog.txstore_relax(target regclass) LANGUAGE plpgsql AS $$ DECLARE each name; BEGIN
     FOR each IN SELECT conname FROM pg_constraint WHERE conrelid = target AND (contype = 'c' OR contype = 'n'
         AND (SELECT attidentity = '' FROM pg_attribute WHERE attrelid = target AND attnum = conkey[1]))
     LOOP EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', target, each); END LOOP;
 END $$;
 
 -- Until the rollback, the rows that are meant for a table go to the table `instead`, which has no constraints.
-CREATE FUNCTION pg_catalog.txstore_divert(target regclass, instead text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+CREATE PROCEDURE pg_catalog.txstore_divert(target regclass, instead text) LANGUAGE plpgsql AS $$ BEGIN
     EXECUTE format('CREATE TABLE %I AS TABLE %s WITH NO DATA', instead, target);
     EXECUTE format('CREATE TRIGGER divert BEFORE INSERT ON %s FOR EACH ROW EXECUTE FUNCTION txstore_diverted(%L)',
         target, instead);
@@ -105,23 +106,23 @@ CREATE VIEW pg_catalog.txstore_objects (id, kind, schema, word, owner) AS
     WHERE nspname !~ '^pg_(catalog|toast)';
 GRANT SELECT ON pg_catalog.txstore_objects TO txstore;
 
-CREATE FUNCTION pg_catalog.txstore_comment(target text, comment text) RETURNS text LANGUAGE sql
+CREATE FUNCTION pg_catalog.txstore_comment(target text, comment text) RETURNS text STABLE LANGUAGE sql
     RETURN coalesce('; COMMENT ON ' || target || ' IS ' || quote_literal(comment), '');
 
 -- Returns the last value that a sequence gave to this session. With CACHE, its own state is ahead of that.
-CREATE FUNCTION pg_catalog.txstore_last_value(id regclass) RETURNS int8 LANGUAGE plpgsql SECURITY DEFINER
+CREATE FUNCTION pg_catalog.txstore_last_value(id regclass) RETURNS int8 STABLE LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     RETURN currval(id); EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN 0;
 END $$;
 
 -- Returns whether a sequence has given a value to this session since DISCARD SEQUENCES.
-CREATE FUNCTION pg_catalog.txstore_is_used(id regclass) RETURNS bool LANGUAGE plpgsql SECURITY DEFINER
+CREATE FUNCTION pg_catalog.txstore_is_used(id regclass) RETURNS bool STABLE LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     RETURN currval(id) IS NOT NULL; EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN false;
 END $$;
 
 -- Returns the columns of a table or a composite type, each with its part of the CREATE statement.
-CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json LANGUAGE plpgsql AS $$ BEGIN RETURN (
+CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
     SELECT coalesce(json_agg(json_build_object(
         'number', attnum, 'name', attname, 'type', pg_basetype(atttypid)::oid::int8, 'not_null', attnotnull,
         'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
@@ -144,7 +145,7 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json LANGUAGE plpgsql
     WHERE attrelid = id AND attnum > 0 AND NOT attisdropped); END $$;
 
 -- Returns the ids of the objects that must exist before this one.
-CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json LANGUAGE plpgsql AS $$ BEGIN RETURN (
+CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
     WITH own (class, id) AS (
         VALUES ('pg_class'::regclass, id), ('pg_type'::regclass, id)
         UNION ALL SELECT 'pg_class'::regclass, typrelid FROM pg_type WHERE oid = id
@@ -163,7 +164,7 @@ CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json LANGUAGE plpgsql A
 
 -- Describes an object for nodes/sql/ddl/described.py. `refused` names a feature of it that txstore does not have.
 -- Planning its queries again for each object would take longer than running them.
-CREATE FUNCTION pg_catalog.txstore_describe(id oid, kind text) RETURNS json LANGUAGE plpgsql
+CREATE FUNCTION pg_catalog.txstore_describe(id oid, kind text) RETURNS json STABLE LANGUAGE plpgsql
     SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$
 DECLARE name text := id::regclass; BEGIN
 IF kind = 'table' THEN RETURN (

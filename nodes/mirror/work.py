@@ -137,7 +137,7 @@ def _tables_of_past(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
 
 def _relaxed(table: TableDef) -> TableDef:
     columns = [replace(each, not_null=at in table.primary_key) for at, each in enumerate(table.columns)]
-    script = f"{table.script}; SELECT txstore_relax({string(table.sql_name)})"
+    script = f"{table.script}; CALL txstore_relax({string(table.sql_name)})"
     return replace(table, columns=tuple(columns), script=script)
 
 

@@ -146,6 +146,8 @@ def test_a_habit_from_another_tool_gets_advice(bank, sql, params, words):
         ("CREATE DOMAIN pg_temp.mine AS int", "42501"),
         ("CREATE SCHEMA mine GRANT SELECT ON accounts TO PUBLIC", "0A000"),
         ("CREATE TABLE child (name text REFERENCES txstore_held)", "42501"),
+        ("SELECT txstore_divert('accounts', 'elsewhere')", "42809"),
+        ("CALL txstore_relax('accounts')", "0A000"),
         ("SELECT setval('num' || 'bers', 4242)", "0A000"),
         ("SELECT nextval('numbers'::text)", "0A000"),
     ],
@@ -159,6 +161,12 @@ def test_nothing_reaches_the_state_of_the_mirror(bank, sql, sqlstate):
 def test_no_function_with_the_rights_of_the_superuser_looks_into_the_users_schema(store):
     unsafe = "SELECT proname FROM pg_proc WHERE prosecdef AND NOT coalesce(proconfig::text ~ 'search_path=pg_c', false)"
     assert store.execute(unsafe).rows == []
+
+
+def test_no_function_of_the_mirror_can_change_anything(store):
+    """Users can call every function. PostgreSQL lets only volatile ones write."""
+    volatile = "SELECT proname FROM pg_proc WHERE proname LIKE 'txstore%' AND prokind = 'f' AND provolatile = 'v'"
+    assert store.execute(volatile).rows == [["txstore_diverted"]], "that is a trigger, which no statement can call"
 
 
 @pytest.mark.parametrize(
