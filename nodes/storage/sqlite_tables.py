@@ -39,12 +39,14 @@ from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_layout import Layout, layout_of
 from nodes.storage.sqlite_spills import seen_at
 
-# `dropped` is 0 for a live table. A version is valid from `since` until the table's next version.
+# `dropped` is 0 for a live table. A version is valid from `since` until the table's next version. The index lets helpers
+# list the live tables without reading their definitions. Files of version 0.2.0 lack it, and work without it.
 DDL = """
 CREATE TABLE engine_catalog (one INTEGER PRIMARY KEY CHECK (one = 1), version INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 INSERT INTO engine_catalog VALUES (1, 0);
 CREATE TABLE engine_tables (id INTEGER PRIMARY KEY, definition BLOB NOT NULL, dropped INTEGER NOT NULL,
     laid_out INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+CREATE INDEX engine_dropped ON engine_tables (dropped);
 CREATE TABLE engine_versions (table_id INTEGER NOT NULL, version INTEGER NOT NULL, since INTEGER NOT NULL,
     PRIMARY KEY (table_id, version)) STRICT, WITHOUT ROWID;
 """

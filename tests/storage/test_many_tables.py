@@ -14,6 +14,7 @@ from nodes.core.engine import Marks
 from nodes.sql.schema import AddColumns, ColumnDef, CreateTable, DropTable, Fragment, Image, TableDef
 from nodes.storage import sqlite_empty, sqlite_tables
 from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite_view import StoreView
 from tests.storage.bank import apply, commits
 from tests.storage.test_sqlite_tables import define, forget, is_sound
 
@@ -63,6 +64,22 @@ def test_a_definition_takes_a_few_statements_however_many_tables_there_are(engin
     define(engine, CreateTable(notes(500)), 500)
     assert len(ran) == 6
     assert laid_out(engine) == set()
+
+
+def test_a_helper_follows_a_change_without_reading_the_other_definitions(tmp_path: Path) -> None:
+    engine, count = SqliteEngine(tmp_path / "s0.db"), 300
+    for id in range(FIRST, FIRST + count):
+        define(engine, CreateTable(msgspec.structs.replace(notes(id), script="x" * 2_000)), id)
+    view = StoreView(tmp_path / "s0.db")
+    view.tables()
+    define(engine, CreateTable(notes(500)), 500)
+    define(engine, DropTable(FIRST, 501), 501)
+    view._connection.db.status(apsw.SQLITE_DBSTATUS_CACHE_MISS, reset=True)
+    assert view.tables() == engine.tables()
+    pages_read, _ = view._connection.db.status(apsw.SQLITE_DBSTATUS_CACHE_MISS)
+    assert 0 < pages_read < count / 10
+    view.close()
+    engine.close()
 
 
 def test_a_table_reads_as_empty_until_its_first_row_lays_it_out(engine: SqliteEngine) -> None:
