@@ -17,6 +17,8 @@ ALONE := $(addprefix tests/e2e/test_,$(addsuffix .py,atomic_kill benchmarks cloc
 # These tests start no cluster and do not depend on timing, so they run beside those. A higher priority than the
 # lowest would starve the helpers that run long statements.
 CORES := tests/contract tests/core tests/sim tests/storage
+# `make check` runs this one.
+TIDY := tests/test_tidy.py
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
 # services), curl, strace (to see what reached the disk), patch (planted bugs), a browser, libfaketime (wrong clocks), a
@@ -84,7 +86,7 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 test: packages venv
 ifeq ($(strip $(ARGS)),)
 	@$(MAKE) --no-print-directory --jobs=2 check compiled
-	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile $(addprefix --ignore=,$(ALONE) $(CORES)); most=$$?; \
+	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile $(addprefix --ignore=,$(TIDY) $(ALONE) $(CORES)); most=$$?; \
 	log=$$(mktemp); nice -n 19 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
 	$(PYTHON) -m pytest $(ALONE); alone=$$?; \
 	echo "beside them, $(CORES):"; wait $$cores; cores=$$?; cat $$log; rm $$log; exit $$((most | alone | cores))
@@ -97,7 +99,7 @@ check: venv
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m mypy
-	$(PYTHON) -m pytest tests/test_tidy.py
+	$(PYTHON) -m pytest $(TIDY)
 
 sim: venv
 	$(PYTHON) -m tests.contract --seeds $(SEEDS)

@@ -204,7 +204,8 @@ def start(command: list[str], known: dict[str, str], log: Path) -> subprocess.Po
 
 def test_the_monitoring_tests_also_pass_on_postgresql(url):
     tests = [str(ROOT / "tests" / name) for name in ("monitoring", "api/test_health.py", "test_database.py")]
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests]
+    without_database = f"--ignore={ROOT}/tests/monitoring/alerts/test_rules_agree.py"
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", without_database, *tests]
     ended = subprocess.run(
         command,
         env={**os.environ, "DATABASE_URL": url},

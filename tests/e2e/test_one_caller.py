@@ -78,15 +78,17 @@ def test_many_long_texts_leave_little_in_the_memory_of_nodes(ground: Field) -> N
 
     reader, count = door(ground, READER), 25
     numbers = itertools.count(10**6)
-    found = [memory()]
-    for _ in range(10):
+
+    def growth_of_a_batch() -> float:
+        before = memory()
         for number in itertools.islice(numbers, count):
             reader.transact((planning.long_list(number), []))
-        found.append(memory())
-    grown = [after - before for before, after in itertools.pairwise(found)]
-    print(f"MB for each {count} texts: {grown}")
+        grown = memory() - before
+        print(f"{count} texts took {grown:.1f} MB")
+        return grown
+
     # A starting helper also takes memory, but only cached texts would take it in every batch.
-    assert min(grown) < count * PLAN_MB_MOST
+    assert any(growth_of_a_batch() < count * PLAN_MB_MOST for _ in range(10))
 
 
 def test_reads_whose_callers_have_left_keep_no_others_waiting(ground: Field) -> None:
