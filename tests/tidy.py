@@ -24,6 +24,7 @@ FLOORS = {
     "nodes.tokens": 0,
     "nodes.workload": 0,
     "nodes.json_values": 0,
+    "nodes.fairness": 0,
     "nodes.feed": 0,
     "nodes.zones": 0,
     "nodes.metrics": 0,

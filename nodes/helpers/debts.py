@@ -1,13 +1,15 @@
 """Decides which lanes are heavy and which are modest, from the time for which they have used helpers.
 
-Using a helper puts a lane in debt. All debtors together pay back SHARE seconds each second, in equal parts, as in fair
-queueing (Demers, Keshav and Shenker, 1989). So the time that light lanes can use does not grow with their number.
+Using a helper puts a lane in debt. All debtors together pay back SHARE seconds each second, in equal parts. So the
+time that light lanes can use does not grow with their number.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable
+
+from nodes.fairness import repaid
 
 SHARE = 0.5
 EVERY_S = 0.05  # the least time between two payments
@@ -39,13 +41,6 @@ class Debts:
         self._short_in_a_row[lane] = self._short_in_a_row[lane] + 1 if seconds <= MODEST_S else 0
 
     def pay(self, now: float) -> None:
-        """Pays for the time since the last payment. A small debtor leaves the rest of its part to the others."""
-        if now - self._paid_at < EVERY_S:
-            return
-        left, self._paid_at = (now - self._paid_at) * SHARE, now
-        debts, self._debts = sorted(self._debts.items(), key=lambda item: item[1]), {}
-        for place, (lane, debt) in enumerate(debts):
-            part = min(debt, left / (len(debts) - place))
-            left -= part
-            if debt > part:
-                self._debts[lane] = debt - part
+        """Pays for the time since the last payment."""
+        if now - self._paid_at >= EVERY_S:
+            self._debts, self._paid_at = repaid(self._debts, (now - self._paid_at) * SHARE), now

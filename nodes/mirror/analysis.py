@@ -17,7 +17,7 @@ from nodes.sql.gather.planner import Planner, lean, uses_index
 from nodes.sql.normalize import normalized
 from nodes.sql.plan import Gathered, Plan, Search
 from nodes.sql.prepare import Key
-from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, SKIP_LOCKED, TYPE, ForeignKey, Index, TableDef
+from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, TYPE, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
 
 TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and this much more for each character
@@ -62,7 +62,7 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
 def _shows_stored_offsets(plan: Plan) -> bool:
     """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone.
     It cannot skip locked rows, so such a statement shows the same times in UTC."""
-    if isinstance(plan.fast, Search) and plan.fast.locking is not None and plan.fast.locking.wait == SKIP_LOCKED:
+    if isinstance(plan.fast, Search) and plan.fast.skips_locked:
         return False
     return bool(plan.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
 
@@ -115,7 +115,7 @@ def _may_use_index(mirror: Mirror, plan: Plan, table: TableDef | None) -> bool:
     fast = plan.fast
     if not isinstance(fast, Search) or table is None or fast.route is None or not mirror.entries.indexes(table):
         return False
-    return fast.route.depth < len(table.primary_key) and (fast.locking is None or fast.locking.wait != SKIP_LOCKED)
+    return fast.route.depth < len(table.primary_key) and not fast.skips_locked
 
 
 def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:

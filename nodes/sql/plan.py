@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from nodes.requests import Column
-from nodes.sql.schema import WAIT, ForeignKey, RowLocks, TableDef
+from nodes.sql.schema import SKIP_LOCKED, WAIT, ForeignKey, RowLocks, TableDef
 
 # -- the fast path
 
@@ -57,6 +57,10 @@ class Search(msgspec.Struct, array_like=True, tag="search"):
     names: tuple[str, ...] = ()
     bounds: tuple[int, int] | None = None
     locking: RowLocks | None = None
+
+    @property
+    def skips_locked(self) -> bool:
+        return self.locking is not None and self.locking.wait == SKIP_LOCKED
 
 
 class Insert(msgspec.Struct, array_like=True, tag="insert"):

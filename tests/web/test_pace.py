@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from txstore.web.pace import ALLOWANCE, CHEAP_S, LATE_S, LEAST, Pace, repaid
+from nodes.fairness import repaid
+from txstore.web.pace import ALLOWANCE, CHEAP_S, LATE_S, LEAST, Pace
 
 TICK_S = 0.02
 

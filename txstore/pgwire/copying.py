@@ -126,14 +126,16 @@ async def _copy_out(session: Session, query: Command, options: Options, is_alone
     with session.user.holding(rows.size):
         async for batch in rows.batches():
             channel.send(await session.user.convert(size_of(batch), partial(_copy_data, format, start, batch)))
-            start, count = start * (not batch), count + len(batch)
+            count += len(batch)
+            start = b"" if count else format.start
             await channel.take_turns()
     channel.send((messages.framed(b"d", start + format.finish) if format.finish else b"") + messages.COPY_DONE)
     return count
 
 
 def _copy_data(format: Format, start: bytes, rows: list[Row]) -> bytes:
-    return b"".join([messages.framed(b"d", start * (not at) + format.write(row)) for at, row in enumerate(rows)])
+    lines = [format.write(row) for row in rows]
+    return b"".join([messages.framed(b"d", line if at else start + line) for at, line in enumerate(lines)])
 
 
 async def _copy_in(session: Session, table: str, targets: list[Target], options: Options) -> int:

@@ -15,6 +15,8 @@ import math
 import time
 from collections.abc import Callable
 
+from nodes.fairness import repaid
+
 LATE_S = 0.01
 LESS, MORE = 0.9, 0.004  # the rate shrinks by this factor for each LATE_S of lag, or else grows by this much
 LEAST, MOST = 0.05, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
@@ -45,7 +47,10 @@ class Pace:
             self._allowed[caller] = allowed
         else:
             self._debts[caller] = min(self._debts.get(caller, 0.0) + cpu_s, MOST_DEBT_S)
-            self._admins = self._admins | {caller} if is_admin else self._admins - {caller}
+            if is_admin:
+                self._admins.add(caller)
+            else:
+                self._admins.discard(caller)
 
     def may_begin(self, caller: str) -> bool:
         """Returns whether the caller's next request may start now."""
@@ -62,14 +67,3 @@ class Pace:
         of_admins = {caller: self._debts.pop(caller) for caller in self._admins & self._debts.keys()}
         self._debts = repaid(self._debts, self._rate * passed_s) | repaid(of_admins, self._rate * passed_s)
         self.is_slowing = self._rate < MOST and len(self._allowed.keys() | self._debts.keys()) > 1
-
-
-def repaid(debts: dict[str, float], seconds: float) -> dict[str, float]:
-    """Returns what is left after `seconds` are shared equally. A small debtor leaves the rest of its part to others."""
-    left = {}
-    for place, (caller, debt) in enumerate(sorted(debts.items(), key=lambda item: item[1])):
-        part = min(debt, seconds / (len(debts) - place))
-        seconds -= part
-        if debt > part:
-            left[caller] = debt - part
-    return left
