@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, ForeignKey, TableDef
+from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKey, TableDef
 
 
 class Entries:
@@ -54,11 +54,16 @@ class Entries:
 
     def parts(self, entry: TableDef) -> list[TableDef]:
         """Returns the indexes and identity sequences of a table, which exist wherever the table does."""
-        return [each for each in self.dependents(entry) if each.kind in (INDEX, SEQUENCE) and not each.builder]
+        return [each for each in self._owned(entry) if not each.builder]
 
     def indexes(self, table: TableDef) -> list[TableDef]:
         """Returns the indexes that have rows, including those that are still being built."""
-        return [each for each in self.dependents(table) if each.is_stored_index]
+        return [each for each in self._owned(table) if each.is_stored_index]
+
+    def _owned(self, table: TableDef) -> list[TableDef]:
+        """An index needs its table first. It may also need types, and other tables for the types of their rows."""
+        found = self.dependents(table) if table.kind == TABLE else []
+        return [each for each in found if each.kind in (INDEX, SEQUENCE) and each.needs[0] == table.name]
 
     def foreign_keys(self, table: TableDef) -> list[TableDef]:
         """Returns the foreign keys in which the table is the child or the parent."""

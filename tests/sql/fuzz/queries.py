@@ -253,6 +253,8 @@ class Queries:
         keys = [] if may_add and self.chance(0.25) else listed[:2] if may_add else listed
         places = ", ".join(str(at + 1) for at in range(len(keys)))
         form = self.rng.choice(["{}"] * 6 + ["ROLLUP ({})", "CUBE ({})", "GROUPING SETS (({}), (1))"])
+        if len({key.sql for key in keys}) < len(keys):
+            form = "{}"  # PostgreSQL itself does not sort such sets by the second of two equal keys
         rest += f" GROUP BY {form.format(places)}" if keys else ""
         rest += f" HAVING {self._test(self._aggregate(source))}" if self.chance(0.25) else ""
         return _select("", keys + [self._aggregate(source) for _ in range(self.rng.randint(1, 2) * may_add)], rest)
