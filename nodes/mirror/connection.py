@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import itertools
+import mmap
 import select
 import time
 from collections.abc import Iterator, Sequence
@@ -23,6 +24,7 @@ from nodes.errors import BadRequest, ConstraintViolation, NotSupported, StoreErr
 
 CONNECT_S, AGAIN_S = 60.0, 0.01
 ROWS_AT_ONCE = 100
+MOST_KEPT_BYTES = 200 << 20
 
 Result = pq.abc.PGresult
 Cells = list[list[bytes | None]]
@@ -114,6 +116,16 @@ class Connection:
     def is_open(self) -> bool:
         return _is_open(self._connection)
 
+    @property
+    def is_bloated(self) -> bool:
+        """Returns whether the server's process keeps much memory. Some of its caches never shrink, such as that of
+        time zones, so one user could leave nothing for the next."""
+        try:
+            pages = int(Path(f"/proc/{self.pid}/statm").read_bytes().split()[5])
+        except OSError:
+            return False
+        return pages * mmap.PAGESIZE > MOST_KEPT_BYTES
+
     def _begin(self, send: object, *arguments: object) -> None:
         try:
             while self._connection.get_result() is not None:
@@ -163,6 +175,8 @@ def _error_of(result: Result) -> StoreError:
     detail: dict[str, object] = {name: shortened(field(code)) for name, code in _DETAILS.items() if field(code)}
     if position := field(DiagnosticField.STATEMENT_POSITION):
         detail["position"] = int(position)
+    if message.endswith(": File too large") and sqlstate == "XX000":
+        return TooLarge("this statement writes too many rows at once: split it into several statements")
     if sqlstate == "53100":
         return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
     if sqlstate[:2] in ("57", "58", ""):

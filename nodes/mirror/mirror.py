@@ -75,6 +75,8 @@ class Mirror:
         self._names: dict[tuple[str, str], str] = {}
         self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._held.values()), MOST_DEAD_ROWS))
         self._dead_entries = 0
+        if not is_for_tools:  # the last helper may have been killed while it was writing
+            connection.send("CALL txstore_shrink(NULL)")
 
     # -- following the catalog
 
@@ -171,6 +173,7 @@ class Mirror:
         for name in [name for name in filled or () if self._dead_rows[name] > MOST_DEAD_ROWS]:
             del self._dead_rows[name]
             self._dead_entries += 1
+            self.connection.send(f"CALL txstore_shrink({string(name)})")
             self.connection.send(f"VACUUM {name}")
             # Without statistics, PostgreSQL plans as it does for a new table.
             self.connection.send(

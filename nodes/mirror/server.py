@@ -33,6 +33,7 @@ from typing import Any
 VERSION = "18"
 SETUP = Path(__file__).with_name("setup.sql")
 MOST_BYTES = 1 << 30  # of memory, for each of its processes
+MOST_FILE_BYTES = 256 << 20  # this stops a statement that keeps adding rows to a table
 AGAIN_S = 0.5  # the least time between two starts
 WATCH_S = 1.0  # how often the keeper looks whether the server's files still exist
 SETTINGS = {
@@ -190,6 +191,7 @@ class Server:
             os.setgid(self._user.pw_gid)
             os.setuid(self._user.pw_uid)
         resource.setrlimit(resource.RLIMIT_DATA, (MOST_BYTES, MOST_BYTES))
+        resource.setrlimit(resource.RLIMIT_FSIZE, (MOST_FILE_BYTES, MOST_FILE_BYTES))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         signal.signal(signal.SIGQUIT, signal.SIG_DFL)  # a background job ignores it, so an early one would be lost
         ctypes.CDLL(None).prctl(_PARENT_DEATH_SIGNAL, signal.SIGQUIT)

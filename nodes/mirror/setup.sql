@@ -78,6 +78,15 @@ CREATE PROCEDURE pg_catalog.txstore_relax(target regclass) LANGUAGE plpgsql AS $
     LOOP EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', target, each); END LOOP;
 END $$;
 
+-- Frees the disk space of a table, or of all, if that is worthwhile. They have only rows that were rolled back.
+CREATE PROCEDURE pg_catalog.txstore_shrink(target regclass) LANGUAGE plpgsql AS $$ DECLARE each regclass; BEGIN
+    FOR each IN SELECT target WHERE target IS NOT NULL
+        UNION ALL SELECT oid FROM pg_class WHERE target IS NULL AND oid >= 16384 AND relkind = 'r'
+    LOOP
+        IF pg_total_relation_size(each) > 8 << 20 THEN EXECUTE format('TRUNCATE %s CASCADE', each); END IF;
+    END LOOP;
+END $$;
+
 -- Until the rollback, the rows that are meant for a table go to the table `instead`, which has no constraints.
 CREATE PROCEDURE pg_catalog.txstore_divert(target regclass, instead text) LANGUAGE plpgsql AS $$ BEGIN
     EXECUTE format('CREATE TABLE %I AS TABLE %s WITH NO DATA', instead, target);

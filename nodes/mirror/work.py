@@ -6,7 +6,7 @@ The other tasks that need the mirror are in evaluation.py, definitions.py and co
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -111,10 +111,13 @@ def with_mirror(evaluator: Evaluator, past: int, task: Callable[[Mirror], T]) ->
     """Runs the task with a mirror of the catalog in this store of `s0`. A nonzero `past` selects the tables that
     existed at that timestamp. If the server dies, the task runs once more when it is back."""
     try:
-        return task(process.mirror_for(evaluator, past))
-    except Lost:
+        with suppress(Lost):
+            return task(process.mirror_for(evaluator, past))
         process.disconnect()
-    return task(process.mirror_for(evaluator, past))
+        return task(process.mirror_for(evaluator, past))
+    finally:
+        if process.mirror is not None and process.mirror.connection.is_bloated:
+            process.disconnect()
 
 
 def _tables(evaluator: Evaluator, past: int) -> dict[str, TableDef]:

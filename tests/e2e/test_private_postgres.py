@@ -20,6 +20,7 @@ import pytest
 from nodes.client import Cluster
 from nodes.errors import ExpectationFailed, StoreError, TooLarge
 from nodes.helpers.priority import LOWEST
+from nodes.mirror.connection import MOST_KEPT_BYTES
 from nodes.mirror.server import Server, installation
 from tests.e2e.cluster import ROOT, LocalCluster, descendants, served
 from tests.e2e.logs import faults
@@ -156,6 +157,40 @@ def test_a_helper_does_not_take_in_a_huge_result(local_cluster: LocalCluster, cl
     for pid in named(local_cluster, "txstore-helper"):
         assert int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) < 1_200_000  # kB
     assert client.query(JOIN, timeout=WAIT_S)[0] == [2]
+
+
+def test_no_statement_leaves_memory_behind_for_the_next(local_cluster: LocalCluster, client: Cluster) -> None:
+    """PostgreSQL keeps about 30 kB for each name of a time zone that a session has used."""
+    zones = "SELECT count(now() AT TIME ZONE ('<A' || n || '>1')) FROM generate_series(1, 12000) AS n"
+    assert client.query(zones, timeout=WAIT_S)[0] == [12_000]
+
+    def most_bytes() -> int:
+        with suppress(OSError, IndexError):  # a process has just ended
+            states = [Path(f"/proc/{pid}/status").read_text() for pid in named(local_cluster, "postgres")]
+            return max(int(each.split("VmData:")[1].split()[0]) for each in states) << 10
+        return MOST_KEPT_BYTES
+
+    eventually(lambda: most_bytes() < MOST_KEPT_BYTES, WAIT_S)
+
+
+@pytest.mark.parametrize("ending", ["by itself", "by a kill"])
+def test_no_statement_fills_the_disk(local_cluster: LocalCluster, client: Cluster, ending: str) -> None:
+    def used() -> int:
+        listed = subprocess.run(["du", "-sb", *home_of(local_cluster).glob("data*/base")], capture_output=True)
+        return int(listed.stdout.split()[0])
+
+    client.execute("CREATE TABLE IF NOT EXISTS filled (id INT, t TEXT)")
+    before, endless = used(), "EXPLAIN INSERT INTO filled SELECT generate_series(1, 1000000000), repeat('x', 1900)"
+    if ending == "by itself":
+        with pytest.raises(TooLarge, match="too many rows"):
+            client.execute(endless, timeout=WAIT_S)
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            running = thread.submit(client.execute, endless, timeout=WAIT_S)
+            eventually(lambda: used() > before + (50 << 20), WAIT_S)
+            kill_all(named(local_cluster, "txstore-helper"))
+            assert isinstance(running.exception(), StoreError)
+    eventually(lambda: client.query(JOIN, timeout=WAIT_S) and used() < before + (40 << 20), WAIT_S)
 
 
 def test_the_node_gets_the_plan_of_a_repeated_text_only_once(local_cluster: LocalCluster, client: Cluster) -> None:

@@ -30,6 +30,8 @@ from nodes.sql.schema import (
 
 Objects = dict[str, Described]  # by their ids in the mirror
 
+_NAMES_OBJECTS = re.compile(r"'::reg(class|type|namespace)\[\]")  # PostgreSQL does not record what such a value needs
+
 MOST_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
 MOST_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
 
@@ -208,6 +210,8 @@ def _refuse_unsupported(objects: Objects) -> None:
     for each in objects.values():
         if each.refused:
             raise NotSupported(each.refused)
+        if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
+            raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
         if each.kind in (TABLE, TYPE, DOMAIN) and relations.intersection(each.needed):  # stored values could not follow
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
     if len({each.name for each in objects.values()}) < len(objects):

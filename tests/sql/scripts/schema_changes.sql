@@ -77,3 +77,27 @@ SELECT * FROM owner_first
 CREATE SEQUENCE owned_first OWNED BY owner_first.id
 DROP TABLE owner_first
 SELECT nextval('owned_first') -- fails
+-- An index belongs only to its table, although it needs a type or another table.
+CREATE TYPE weather AS ENUM ('sun', 'rain')
+CREATE TABLE spots (x int, y int)
+CREATE TABLE days (id int PRIMARY KEY, sky weather, x int)
+CREATE INDEX ON days (x) WHERE sky <> 'rain'
+CREATE UNIQUE INDEX ON days (x) WHERE sky = 'rain'
+CREATE INDEX ON days (x) WHERE ROW(x, id)::spots IS NOT NULL
+INSERT INTO days VALUES (1, 'sun', 1), (2, 'rain', 1)
+INSERT INTO spots VALUES (1, 2)
+INSERT INTO days VALUES (3, 'rain', 1) -- fails
+SELECT id FROM days WHERE x = 1 AND sky <> 'rain'
+SELECT * FROM spots WHERE x = 1
+DROP TABLE spots -- fails
+DROP TABLE spots CASCADE
+ALTER TYPE weather ADD VALUE 'snow'
+INSERT INTO days VALUES (4, 'snow', 1)
+SELECT id FROM days WHERE x = 1 AND sky <> 'rain'
+DROP TABLE days
+-- PostgreSQL would not record that these need the table, so a mirror could not create them again.
+CREATE TABLE pointed (id int)
+CREATE VIEW pointer AS SELECT '{pointed}'::regclass[]::text AS x -- refused
+CREATE TABLE pointer (x text DEFAULT '{pointed}'::regclass[]::text) -- refused
+CREATE VIEW pointer AS SELECT ARRAY['pointed'::regclass]::text AS x
+DROP TABLE pointed -- fails
