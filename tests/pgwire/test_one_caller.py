@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 
 import psycopg
 import pytest
 
 from tests.pgwire.raw import SYNC, Raw, bind, execute, parse, query
-from tests.pgwire.site import SqlServer
+from tests.pgwire.site import WAIT_S, SqlServer
 from txstore.pgwire.messages import framed
 from txstore.pgwire.turns import TURN_S, Turns
 
@@ -27,6 +29,10 @@ FLOODS = {
         + framed(b"c")
         for format in ("text", "csv")
     },
+}
+HOARDS = {  # these many connections together exceed a user's memory
+    "many statements": (3, query("SELECT pg_sleep(600);" + "END;" * 200_000)),
+    "an unfinished row": (40, query("COPY t FROM STDIN") + framed(b"d", b"x" * 7_900_000)),
 }
 
 
@@ -53,6 +59,33 @@ def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: p
         assert answered.result()[-1].startswith("Z")
     print(f"the server computed for at most {longest:.3f} s between two answers")
     assert longest < 0.4
+
+
+def resident_mb(server: SqlServer) -> int:
+    return int(Path(f"/proc/{server.process.pid}/status").read_text().split("VmRSS:")[1].split()[0]) >> 10
+
+
+def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) -> None:
+    before, stray = resident_mb(server), bytes(15 << 20)
+    with ExitStack() as stack:
+        for _ in range(20):
+            raw = stack.enter_context(closing(Raw(stack.enter_context(server.connect("reader")))))
+            raw.ask(framed(b"S", stray))
+        assert resident_mb(server) < before + 150
+
+
+@pytest.mark.parametrize("name", HOARDS)
+def test_what_a_connection_holds_while_it_waits_counts_for_its_user(server: SqlServer, name: str) -> None:
+    count, hoard = HOARDS[name]
+    with ExitStack() as stack:
+        sockets = []
+        for _ in range(count):
+            raw = stack.enter_context(closing(Raw(stack.enter_context(closing(server.connect())))))
+            with suppress(ConnectionError):  # the server ends a connection whose message no longer fits
+                raw.socket.sendall(hoard)
+            sockets.append(raw.socket)
+        while b"C53400" not in select.select(sockets, [], [], WAIT_S)[0][0].recv(1_000):
+            pass
 
 
 def test_a_user_gets_no_more_of_the_loop_with_more_connections() -> None:

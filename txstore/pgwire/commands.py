@@ -17,6 +17,7 @@ MOST_CHARACTERS, MOST_PARAMETERS = 1_000_000, 32_000
 MOST_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 MOST_VALUE_CHARACTERS = 16 << 20  # of the values that one command takes from its parameters
 SHORT_TOKENS = 100
+TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
 CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 4_000
 
 _ADVISORY = ("advisory_lock", "try_advisory_lock", "advisory_xact_lock", "try_advisory_xact_lock", "advisory_unlock")
@@ -58,6 +59,11 @@ class Command(NamedTuple):
     def count(self) -> int:
         """Returns the number of its parameters."""
         return max([int(mark.word[1:]) for mark in self.marks], default=0)
+
+    @property
+    def size(self) -> int:
+        """Returns its memory in bytes, roughly."""
+        return len(self.sql) + TOKEN_BYTES * (1 + len(self.marks) + len(self.tokens))
 
     def with_casts(self, casts: Sequence[str]) -> Command:
         """Gives the parameters these types. "" leaves a type to PostgreSQL."""

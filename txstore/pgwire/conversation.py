@@ -27,6 +27,7 @@ MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values becom
 
 QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D", b"E", b"S", b"X"
 _BEGIN_NOTHING = (b"H", b"C", b"d", b"c", b"f")  # Flush, Close, and the rest of a COPY that has failed
+ALWAYS_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
 _UNKNOWN = 705  # the type of a string literal
 
 
@@ -39,20 +40,25 @@ class Conversation:
     async def run(self) -> None:
         """Returns when the client says goodbye. Raises Closed or Fatal."""
         await self._ready()
-        while (message := await self._session.message())[0] != TERMINATE:
-            kind, body = message
-            if kind not in _BEGIN_NOTHING:
-                self._session.notifications.set_idle(False)
-            if kind not in _HANDLERS:
-                raise Fatal(f"invalid frontend message type {kind[0]}")
-            if self._is_skipping and kind != SYNC:
-                continue
+        while await self._answer(*await self._session.message()):  # an idle session must not keep its last message
+            pass
+
+    async def _answer(self, kind: bytes, body: bytes) -> bool:
+        """Returns whether the conversation goes on."""
+        if kind == TERMINATE:
+            return False
+        if kind not in _BEGIN_NOTHING:
+            self._session.notifications.set_idle(False)
+        if kind not in _HANDLERS:
+            raise Fatal(f"invalid frontend message type {kind[0]}")
+        if not self._is_skipping or kind == SYNC:
             self._is_skipping = not await self._guarded(self._handle(kind, body)) and kind not in (QUERY, SYNC)
             if kind in (QUERY, SYNC):
                 await self._guarded(self._end_implicit_block())
                 await self._ready()
             if self._is_skipping:
                 await self._channel.flush()
+        return True
 
     async def _handle(self, kind: bytes, body: bytes) -> None:
         if kind in (QUERY, PARSE, BIND, EXECUTE):  # a failed check must not follow a statement that has committed
@@ -87,12 +93,17 @@ class Conversation:
     # -- the simple protocol
 
     async def _on_query(self, fields: Fields) -> None:
-        found, session = await self._split(fields.string()), self._session
+        found, user = await self._split(fields.string()), self._session.user
         fields.end()
-        session.statements.drop("")
+        self._session.statements.drop("")
         if not found:
             self._channel.send(messages.EMPTY)
-        tail = _start_of_tail(found)
+        size = await user.convert(len(found), lambda: sum([each.size for each in found]))
+        with user.reserving(size if size > ALWAYS_BYTES else 0):
+            await self._run_all(found)
+
+    async def _run_all(self, found: Sequence[Command]) -> None:
+        session, tail = self._session, _start_of_tail(found)
         for at, command in enumerate(found):
             if at == tail and self._may_run_together(found[at:]):
                 session.refuse_if_failed(command)

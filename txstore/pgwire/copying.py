@@ -150,10 +150,7 @@ async def _copy_in(session: Session, table: str, targets: list[Target], options:
     channel.send(messages.copy_begins(b"G", options.format == "binary", len(targets)))
     await channel.flush()
     async for batch in _batches(session, format):
-        for line, row in enumerate(batch, count + 1):
-            if len(row) != len(targets) and (targets or row != [""]):
-                words = "extra data after last expected column" if len(row) > len(targets) else "missing data"
-                raise _at(refusal(MALFORMED, words), f"COPY {table}, row {line}")
+        _check_widths(batch, len(targets), table, count + 1)
         await session.user.check()
         try:
             with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
@@ -161,7 +158,15 @@ async def _copy_in(session: Session, table: str, targets: list[Target], options:
         except StoreError as error:
             raise _at(error, f"COPY {table}, in rows {count + 1} to {count + len(batch)}") from None
         count += len(batch)
+        batch.clear()  # the client may take long to send the next one
     return count
+
+
+def _check_widths(batch: list[Row], width: int, table: str, first_line: int) -> None:
+    for line, row in enumerate(batch, first_line):
+        if len(row) != width and (width or row != [""]):
+            words = "extra data after last expected column" if len(row) > width else "missing data"
+            raise _at(refusal(MALFORMED, words), f"COPY {table}, row {line}")
 
 
 def _at(error: StoreError, where: str) -> StoreError:
@@ -171,26 +176,32 @@ def _at(error: StoreError, where: str) -> StoreError:
 
 
 async def _batches(session: Session, format: Format) -> AsyncIterator[list[Row]]:
-    data, wanted = bytearray(), BATCH_BYTES
-    async for piece in _pieces(session):
-        data += piece
-        if len(data) >= wanted or not piece:
-            rows = await session.user.convert(len(data), partial(format.read, data, not piece))
-            if len(data) > MOST_ROW_BYTES:
-                raise TooLarge(f"a row of COPY has at most {MOST_ROW_BYTES} bytes")
-            wanted = len(data) + BATCH_BYTES
-            for at in range(0, len(rows), BATCH_ROWS):
-                yield rows[at : at + BATCH_ROWS]
+    """Reads the client's data a piece at a time. While it waits for more, it keeps only an unfinished batch."""
+    data, wanted, is_last = bytearray(), BATCH_BYTES, False
+    while not is_last:
+        with session.user.reserving(len(data)):
+            pieces = await _pieces(session)
+        while pieces:
+            is_last = not pieces[-1]
+            data += pieces.pop()
+            if len(data) >= wanted or is_last:
+                rows = await session.user.convert(len(data), partial(format.read, data, is_last))
+                if len(data) > MOST_ROW_BYTES:
+                    raise TooLarge(f"a row of COPY has at most {MOST_ROW_BYTES} bytes")
+                wanted = len(data) + BATCH_BYTES
+                while rows:
+                    yield rows[:BATCH_ROWS]
+                    del rows[:BATCH_ROWS]
 
 
-async def _pieces(session: Session) -> AsyncIterator[bytes]:
-    """Yields the client's data, and then b""."""
-    while (message := await session.message())[0] != b"c":
-        kind, body = message
-        if kind == b"f":
-            raise refusal("57014", f"COPY from stdin failed: {messages.Fields(body).string():.200}")
-        if kind not in (b"d", b"H", b"S"):
-            raise Fatal(f"unexpected message type {kind[0]} during COPY from stdin")
-        for at in range(0, len(body) if kind == b"d" else 0, BATCH_BYTES):
-            yield body[at : at + BATCH_BYTES]
-    yield b""
+async def _pieces(session: Session) -> list[memoryview]:
+    """Returns the data of the client's next message, with the first piece last. An empty piece is the end."""
+    kind, body = await session.message()
+    if kind == b"f":
+        raise refusal("57014", f"COPY from stdin failed: {messages.Fields(body).string():.200}")
+    if kind not in (b"c", b"d", b"H", b"S"):
+        raise Fatal(f"unexpected message type {kind[0]} during COPY from stdin")
+    if kind == b"c":
+        return [memoryview(b"")]
+    starts = range(0, len(body) if kind == b"d" else 0, BATCH_BYTES)
+    return [memoryview(body)[at : at + BATCH_BYTES] for at in reversed(starts)]

@@ -13,7 +13,6 @@ from txstore.pgwire.errors import refusal
 from txstore.pgwire.rows import CELL_BYTES, Row, Rows
 
 TEXT, BINARY = 0, 1
-MARK_BYTES = 300  # the memory of a token
 
 
 @dataclass
@@ -34,9 +33,7 @@ class Prepared:
 
     @property
     def size(self) -> int:
-        command = self.command
-        kept = 0 if command is None else len(command.sql) + MARK_BYTES * (len(command.marks) + len(command.tokens))
-        return kept + 40 * len(self.oids)
+        return (0 if self.command is None else self.command.size) + 40 * len(self.oids)
 
 
 @dataclass

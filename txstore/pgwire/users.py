@@ -114,6 +114,16 @@ class User:
         self.kept_bytes += size
 
     @contextmanager
+    def reserving(self, size: int) -> Iterator[None]:
+        """Counts memory during the block. Raises TooManyRequests, unless `size` is 0."""
+        if size:
+            self.reserve(size)
+        try:
+            yield
+        finally:
+            self.kept_bytes -= size
+
+    @contextmanager
     def holding(self, size: int) -> Iterator[None]:
         """Counts memory that cannot be refused any more. The user's next statements are refused instead."""
         self.kept_bytes += size

@@ -34,6 +34,7 @@ from txstore.models import READ
 
 TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}
+FEW_LINES = 1_000  # the web server itself reads a short file with up to this many
 READERS, WAIT_S = 2, 10.0  # this many processes read files at once, and a request waits this long for its turn
 
 TableName = Annotated[fields.Name, Meta(title="table")]
@@ -126,7 +127,7 @@ class RowsView(StoreView):
 
 def _records(user: int, format: str, data: bytes) -> list[Record]:
     """A user queues for a reader with one request at a time, so that others get their turns."""
-    if format != PARQUET and len(data) <= LARGE_BODY_BYTES:
+    if format != PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= FEW_LINES:
         return confined.read_here(format, data)
     with _lock:
         turn = _turns.setdefault(user, threading.Semaphore())
