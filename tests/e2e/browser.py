@@ -23,6 +23,17 @@ PATIENCE_MS = 30_000
 SHOT_PIXELS = 6_000
 SCREENSHOTS = ROOT / "screenshots"
 OWN = ("data:", "blob:", "about:")
+WIDTHS, THEMES = (1440, 390), ("light", "dark")
+OTHER_THEME = """() => {
+    document.documentElement.classList.toggle('dark');
+    document.getAnimations().filter(each => each instanceof CSSTransition).forEach(each => each.finish());
+}"""
+IS_DARK = """() => {
+    const pen = document.createElement('canvas').getContext('2d');
+    pen.fillStyle = getComputedStyle(document.querySelector('h1')).color;
+    pen.fillRect(0, 0, 1, 1);
+    return pen.getImageData(0, 0, 1, 1).data[1] > 128;
+}"""
 
 expect.set_options(timeout=PATIENCE_MS)
 
@@ -98,6 +109,28 @@ class Window:
         is_short = self.page.evaluate("document.documentElement.scrollHeight") <= SHOT_PIXELS
         self.page.screenshot(path=path, full_page=is_short)
         return path
+
+    def themes(self) -> Iterator[str]:
+        """Shows the open page in each theme, and then as before. The page must have begun in the window's theme."""
+        before = self.theme
+        assert self.page.evaluate(IS_DARK) == (before == "dark"), self.page.url
+        yield before
+        (self.theme,) = set(THEMES) - {before}
+        self.page.evaluate(OTHER_THEME)
+        yield self.theme
+        self.theme = before
+        self.page.evaluate(OTHER_THEME)
+
+    def review(self, name: str) -> None:
+        """Checks the layout of the open page at each width and in each theme, and saves a picture of each."""
+        before = self.width
+        for self.width in WIDTHS:
+            self.page.set_viewport_size({"width": self.width, "height": 900})
+            for _ in self.themes():
+                assert (self.overflow(), self.empty_boxes(), self.torn_facts()) == (0, [], []), name
+                self.shoot(name)
+        self.width = before
+        self.page.set_viewport_size({"width": before, "height": 900})
 
     def _on_console(self, message: ConsoleMessage) -> None:
         if message.type in ("error", "warning"):

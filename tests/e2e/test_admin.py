@@ -18,7 +18,7 @@ from playwright.sync_api import Browser, expect
 
 from nodes.client import Cluster
 from nodes.errors import ConstraintViolation
-from tests.e2e.browser import Window
+from tests.e2e.browser import THEMES, WIDTHS, Window
 from tests.e2e.cluster import LocalCluster
 from tests.e2e.load import Load, open_bank, transfer
 from tests.e2e.web import WebServer
@@ -35,7 +35,6 @@ SEEN_SILENT = """async ms => {
     return seen;
 }"""
 LEFT = "all => all.map(each => each.getBoundingClientRect().left - each.parentElement.getBoundingClientRect().left)"
-WIDTHS, THEMES = (1440, 390), ("light", "dark")
 
 
 @pytest.fixture(scope="module")

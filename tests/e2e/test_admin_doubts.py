@@ -25,7 +25,6 @@ from tests.e2e.web import WebServer
 NODES, SHARDS, REPLICAS = 5, 5, 3
 PLACES = place(NODES, SHARDS, REPLICAS)
 STOPPED = PLACES["c1"][:2]  # two of three, so c1 cannot decide
-WIDTHS = (1440, 390)
 PAGE = "/admin/in-doubt/"
 ADD = "UPDATE held SET balance = balance + $1 WHERE id = $2"
 
@@ -56,8 +55,7 @@ def in_doubt(client: Cluster) -> Transaction | None:
     return next((each for each in found if len(each.doubts) == 2 and any(one.waiting for one in each.doubts)), None)
 
 
-@pytest.mark.parametrize("theme", ["light", "dark"])
-def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalCluster, theme: str) -> None:
+def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalCluster) -> None:
     rows = [row_of(shard) for shard in living_shards()]
     gateway = next(node for node in cluster.numbers if node not in STOPPED and node not in PLACES["c1"])
     web = WebServer(cluster)
@@ -66,7 +64,7 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
         with cluster.client(gateway) as client, browsers.chromium() as browser, ThreadPoolExecutor(2) as threads:
             client.execute("CREATE TABLE held (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)")
             client.execute_many([("INSERT INTO held (id, balance) VALUES ($1, 100)", [row]) for row in rows])
-            window = Window(browser, web.address, 1440, theme)
+            window = Window(browser, web.address, 1440, "light")
             window.log_in(web.password)
             client.execute(ADD, [0, rows[0]])  # an idle gateway would first wait for the oracle, which is about to stop
             for node in STOPPED:
@@ -111,21 +109,12 @@ def _look(window: Window, found: Transaction) -> None:
     expect(card).to_contain_text("X on 1 key of held")
     (waits,) = {id for doubt in found.doubts for id in doubt.waiting}
     expect(card.locator(f"a[title='{waits}']")).to_be_visible()
-    for width in WIDTHS:
-        page.set_viewport_size({"width": width, "height": 900})
-        assert window.overflow() == 0
-        assert (window.empty_boxes(), window.torn_facts()) == ([], [])
-        window.shoot(f"in-doubt-at-{width}")
+    window.review("in-doubt")
     window.open(f"/admin/transactions/{found.id}/")
     expect(page.get_by_role("link", name="what is in doubt")).to_be_visible()
     expect(page.locator(".tx-steps li", has_text="times, until").first).to_contain_text("asks")
     assert page.locator(".tx-steps li").count() < 60
-    for width in WIDTHS:
-        page.set_viewport_size({"width": width, "height": 900})
-        assert window.overflow() == 0
-        assert (window.empty_boxes(), window.torn_facts()) == ([], [])
-        window.shoot(f"in-doubt-one-at-{width}")
-    page.set_viewport_size({"width": 1440, "height": 900})
+    window.review("in-doubt-one")
 
 
 def _ask_to_resolve(window: Window, found: Transaction) -> None:
@@ -133,21 +122,13 @@ def _ask_to_resolve(window: Window, found: Transaction) -> None:
     window.open(PAGE)
     page.get_by_role("link", name=f"Resolve {found.id}").click()
     expect(page.get_by_text("c1 decides abort. The transaction can then never commit")).to_be_visible()
-    for width in WIDTHS:
-        page.set_viewport_size({"width": width, "height": 900})
-        assert window.overflow() == 0
-        window.shoot(f"resolve-at-{width}")
-    page.set_viewport_size({"width": 1440, "height": 900})
+    window.review("resolve")
 
 
 def _confirm(window: Window, found: Transaction, words: str, outcome: str) -> None:
     page = window.page
     page.get_by_role("button", name="Resolve it").click()
     expect(page.get_by_text(re.compile(words))).to_be_visible()
-    for width in WIDTHS:
-        page.set_viewport_size({"width": width, "height": 900})
-        assert window.overflow() == 0
-        window.shoot(f"resolve-{outcome}-at-{width}")
-    page.set_viewport_size({"width": 1440, "height": 900})
+    window.review(f"resolve-{outcome}")
     window.open("/admin/txstore/operation/")
     expect(page.locator("tr", has_text=f"resolve {found.id}").first).to_contain_text(outcome)

@@ -19,12 +19,6 @@ from tests.e2e.web import WebServer
 
 INVARIANTS = "/admin/monitoring/invariant/"
 BELOW_THE_MENU = ["/admin/history/minute/", f"{INVARIANTS}add/"]
-IS_DARK = """() => {
-    const pen = document.createElement('canvas').getContext('2d');
-    pen.fillStyle = getComputedStyle(document.querySelector('h1')).color;
-    pen.fillRect(0, 0, 1, 1);
-    return pen.getImageData(0, 0, 1, 1).data[1] > 128;
-}"""
 MOUSE_ONLY = """() => [...document.querySelectorAll(
     ':is(main, #main) :is(a, button, input, select, [x-on\\\\:click]:not(:empty))')]
     .filter(each => each.checkVisibility({visibilityProperty: true}) && !each.disabled && !each.ariaHidden)
@@ -71,24 +65,23 @@ def tab_to(page: Page, selector: str, key: str = "Tab") -> None:
     pytest.fail(f"the keyboard does not reach {selector} on {page.url}")
 
 
-@pytest.mark.parametrize(
-    "window", [(w, theme) for w in (1440, 390) for theme in ("light", "dark")], indirect=True, ids=str
-)
+@pytest.mark.parametrize("window", [(1440, "light"), (390, "dark")], indirect=True, ids=str)
 def test_every_page_fits_the_window_and_all_its_controls_take_the_focus_visibly(window: Window) -> None:
     page, paths, faults = window.page, menu(window.page), {}
     assert len(paths) >= 15
     for path in [*paths, *BELOW_THE_MENU]:
         window.open(path)
-        assert page.evaluate(IS_DARK) == (window.theme == "dark"), path
-        window.shoot("menu" + path.removeprefix("/admin").replace("/", "-").rstrip("-"))
+        for _ in window.themes():
+            window.shoot("menu" + path.removeprefix("/admin").replace("/", "-").rstrip("-"))
         page.keyboard.press("Tab")
         if menu(page):
             tab_to(page, ".tx-skip", "Shift+Tab")
             page.keyboard.press("Enter")
             assert page.evaluate("document.activeElement.id") == "content", f"{path} has no link that skips the menu"
-        found = [window.overflow(), window.empty_boxes(), window.cut_words(), page.evaluate(MOUSE_ONLY)]
-        if any(found):
-            faults[path] = found
+        for theme in window.themes():
+            found = [window.overflow(), window.empty_boxes(), window.cut_words(), page.evaluate(MOUSE_ONLY)]
+            if any(found):
+                faults[path, theme] = found
     assert faults == {}
 
 

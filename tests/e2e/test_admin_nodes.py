@@ -15,7 +15,6 @@ from tests.e2e.cluster import LocalCluster, served
 from tests.e2e.web import WebServer
 
 TOLD_WITHIN_S = 15.0
-WIDTHS = (1440, 390)
 
 
 @pytest.fixture
@@ -33,10 +32,9 @@ def web(cluster: LocalCluster) -> Iterator[WebServer]:
     server.stop()
 
 
-@pytest.mark.parametrize("theme", ["light", "dark"])
-def test_the_page_adds_a_node_and_replaces_a_dead_one(cluster: LocalCluster, web: WebServer, theme: str) -> None:
+def test_the_page_adds_a_node_and_replaces_a_dead_one(cluster: LocalCluster, web: WebServer) -> None:
     with browsers.chromium() as browser:
-        window = Window(browser, web.address, 1440, theme)
+        window = Window(browser, web.address, 1440, "light")
         window.log_in(web.password)
         _add_and_replace(window, cluster)
         window.context.close()
@@ -52,10 +50,7 @@ def _add_and_replace(window: Window, cluster: LocalCluster) -> None:
     while not add_button.count():
         assert time.monotonic() < deadline
         window.open("/admin/cluster/nodes/")
-    for width in WIDTHS:
-        page.set_viewport_size({"width": width, "height": 900})
-        assert window.overflow() == 0
-        window.shoot(f"nodes-waiting-{width}")
+    window.review("nodes-waiting")
     add_button.click()
     expect(page.get_by_text("n4 was added.")).to_be_visible()
     while not page.locator("#successor-2 option[value='4']").count():
@@ -64,10 +59,7 @@ def _add_and_replace(window: Window, cluster: LocalCluster) -> None:
     page.get_by_role("button", name="Remove n2").click()
     page.get_by_role("button", name="Replace n2 with n4").click()
     expect(page.get_by_text("n2 leaves, n4 takes its place.")).to_be_visible()
-    for width in WIDTHS:
-        page.set_viewport_size({"width": width, "height": 900})
-        assert window.overflow() == 0
-        window.shoot(f"nodes-leaving-{width}")
+    window.review("nodes-leaving")
     expect(page.get_by_text("n2 is leaving")).to_have_count(0)
     window.open("/admin/cluster/nodes/")
     expect(page.get_by_text("Removed for good: n2.")).to_be_visible()
