@@ -21,6 +21,7 @@ TABLES = """CREATE DOMAIN code AS varchar(3); CREATE TABLE t (id int PRIMARY KEY
     CREATE TABLE kids (id int PRIMARY KEY, t int REFERENCES t DEFERRABLE INITIALLY DEFERRED, c code, n varchar(2))"""
 ROWS = "DELETE FROM kids; DELETE FROM t; INSERT INTO t VALUES (1, 'a'), (2, 'b'), (3, NULL)"
 ALL = "SELECT * FROM t ORDER BY id"
+CURSORS = "SELECT name, is_holdable, is_binary, is_scrollable FROM pg_cursors ORDER BY creation_time"
 ADD = "INSERT INTO t VALUES (9, 'x')"
 
 # A list is sent at once, and a text as a query.
@@ -58,6 +59,13 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
     "PREPARE": [
         "PREPARE p (int, text) AS INSERT INTO t VALUES ($1, $2)", "PREPARE p AS SELECT 1", "EXECUTE p (007, 'it''s')",
         "EXECUTE p (8, NULL)", "EXECUTE p (1)", "DEALLOCATE p", "EXECUTE p", "PREPARE q AS SELECT nothing",
+    ],
+    "the views of a session": [
+        "BEGIN", f"DECLARE c NO SCROLL CURSOR FOR {ALL}", f"DECLARE h NO SCROLL CURSOR WITH HOLD FOR {ALL}", CURSORS,
+        "COMMIT", CURSORS, "PREPARE p (int) AS SELECT $1, $2::text", [parse("SELECT $1", "s", 20), SYNC],
+        "SELECT name, parameter_types::text, from_sql FROM pg_prepared_statements ORDER BY prepare_time",
+        [parse("SELECT 1 FROM pg_catalog.pg_cursors WHERE name = $1"), bind(b"h"), execute(), SYNC], "DISCARD ALL",
+        CURSORS,
     ],
     "a pipeline is atomic": [
         [parse("INSERT INTO t VALUES ($1)"), bind(b"7"), execute(), bind(b"1"), execute(), bind(b"8"), execute(), SYNC],

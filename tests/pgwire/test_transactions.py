@@ -234,6 +234,7 @@ def test_sessions_read_one_shard_each_at_a_common_snapshot(server: SqlServer, co
     for shard in shards.split(","):
         with server.connect(options=f"-c txstore.as_of={snapshot} -c txstore.shard={shard}") as reader:
             parts.append([id for (id,) in reader.execute("SELECT id FROM spread WHERE id <> 7")])
+            assert reader.execute("SELECT 1").fetchall() == [(1,)]
             with pytest.raises(psycopg.errors.FeatureNotSupported):
                 reader.execute("SELECT count(*) FROM spread")
     assert min(map(len, parts)) > 5_000, "each part has several pages"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
@@ -10,6 +11,8 @@ from nodes.errors import NotSupported, ResultsLost, StoreError, TooLarge
 from nodes.requests import PAGE_ROWS, SHARD_ENDS, Page, Reply, Result, Statement
 from txstore.pgwire.commands import READ, WRITE, Command
 from txstore.pgwire.rows import NextPage, Rows
+
+_TABLES = re.compile(r"\b(from|table)\b", re.I)
 
 Fetch = Callable[[Statement], Awaitable[Result]]
 
@@ -28,6 +31,11 @@ async def in_pages_if_large(command: Command, statement: Statement, fetch: Fetch
         return rows_of(command, await next_page(b""), next_page)
     except StoreError as error:
         raise first if error.info.sqlstate in ("25006", "25P02") else error from None  # the SELECT locks rows
+
+
+def may_read_tables(command: Command) -> bool:
+    """Pools of connections test them with `SELECT 1`, which belongs to no shard."""
+    return _TABLES.search(command.sql) is not None
 
 
 async def of_shard(command: Command, statement: Statement, fetch: Fetch, shard: str) -> Rows:

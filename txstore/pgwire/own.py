@@ -203,7 +203,7 @@ async def _prepare(session: Session, words: Words, _: Portal) -> Rows:
     if session.statements.get(name) is not None:
         raise refusal("42P05", f'prepared statement "{name}" already exists')
     query = _query(words).with_casts(casts)
-    statement = Prepared(query, [0] * max(query.count, len(casts)))
+    statement = Prepared(query, [0] * max(query.count, len(casts)), is_from_sql=True)
     await session.describe(statement)
     session.statements.put(name, statement, statement.size)
     return Rows("PREPARE")

@@ -24,6 +24,8 @@ class Prepared:
     oids: list[int]
     is_described: bool = False
     columns: list[Column] | None = None
+    is_from_sql: bool = False  # PREPARE has made it
+    made_at: int = field(default_factory=time.monotonic_ns)
 
     def infer(self, inferred: list[str]) -> None:
         """Completes the description with the types that the store has found for the parameters."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from nodes.client.aio import Cluster
 from nodes.errors import NotSupported, TooManyRequests
 from nodes.requests import Column, Result
-from txstore.pgwire import advisory, commands, functions, messages, notifications, types
+from txstore.pgwire import advisory, commands, functions, messages, notifications, session_views, types
 from txstore.pgwire import settings as names
 from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import DDL, Command
@@ -82,6 +83,9 @@ class Session:
         elif (sent := notifications.call_in(command)) is not None:
             rows = await self.notifications.run(sent, params)
         else:
+            if session_views.are_read_by(command):
+                fill = partial(session_views.filled, command, params, self.portals, self.statements)
+                command, params = await self.user.convert(self.user.kept_bytes, fill)
             rows = await self.transactions.run(command, params, portal.is_alone)
         if statement.is_described and _oids(rows.columns) != _oids(statement.columns):
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})

@@ -84,7 +84,7 @@ class Transactions:
             fetch = partial(self._within, block, command)
         else:
             fetch = partial(self._alone, block or Block(self._settings.saved(), self._is_read_only()), command)
-        if shard := self._settings[names.SHARD]:
+        if (shard := self._settings[names.SHARD]) and fetching.may_read_tables(command):
             return await fetching.of_shard(command, statement, fetch, shard)
         return await fetching.in_pages_if_large(command, statement, fetch)
 
