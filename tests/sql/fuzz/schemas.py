@@ -141,6 +141,8 @@ class Schemas:
         """Returns an index instead, if the child has no columns that fit a key of the parent."""
         rng, own = self._rng, [each for each in child.columns if not each.is_generated]
         keys = [each.keys for each in parent.indexes if each.is_unique and each.is_immediate and not each.condition]
+        taken = {name for each in child.references if each.parent == parent.name for name in each.columns}
+        own = [each for each in own if each.name not in taken]  # the order of two such keys matters (docs/sql.md)
         for key in rng.sample(keys, len(keys)):
             kinds = [parent.column(name).kind if NAME.fullmatch(name) else JSONB for name in key]
             choices = [[each for each in own if each.kind == kind and kind not in NO_PARENTS] for kind in kinds]

@@ -70,7 +70,10 @@ class Writes:
         return f"{self._into} SELECT {listed} FROM {other.sql}{self._make.where(other, 1)}"
 
     def _on_conflict(self) -> str:
-        make, keys = self._make, [each for each in self._table.indexes if each.is_unique]
+        make, unique = self._make, [each for each in self._table.indexes if each.is_unique]
+        # With a deferrable key beside an immediate one over the same columns, the outcome depends on their order.
+        deferrable = [set(each.keys) for each in unique if not each.is_immediate]
+        keys = [each for each in unique if set(each.keys) not in deferrable or len(unique) == len(deferrable)]
         if not keys or make.chance(0.35):
             return " ON CONFLICT DO NOTHING" * make.chance(0.3)
         key = self._rng.choice(keys)
