@@ -39,8 +39,8 @@ from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_layout import Layout, layout_of
 from nodes.storage.sqlite_spills import seen_at
 
-# `dropped` is 0 for a live table. A version is valid from `since` until the table's next version. The index lets helpers
-# list the live tables without reading their definitions. Files of version 0.2.0 lack it, and work without it.
+# `dropped` is 0 for a live table. A version is valid from `since` until the table's next version. The index lets
+# helpers list the live tables without reading their definitions. Files of version 0.2.0 work without it.
 DDL = """
 CREATE TABLE engine_catalog (one INTEGER PRIMARY KEY CHECK (one = 1), version INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 INSERT INTO engine_catalog VALUES (1, 0);
