@@ -102,10 +102,14 @@ class Transfers:
         self.path, self.shape, self.rows, self.rng = arguments["path"], arguments["shape"], rows, rng
 
     def transfer(self) -> None:
-        """Raises RuntimeError unless the status is 200."""
-        self.connection.request("POST", self.path, json.dumps(self._body()), self.headers)
-        response = self.connection.getresponse()
-        text = response.read()
+        """Raises RuntimeError unless the status is 200, and the error of a broken connection."""
+        try:
+            self.connection.request("POST", self.path, json.dumps(self._body()), self.headers)
+            response = self.connection.getresponse()
+            text = response.read()
+        except (OSError, http.client.HTTPException):
+            self.connection.close()  # or it would refuse every further request, and hide the cause
+            raise
         if response.status != 200:
             raise RuntimeError(f"{response.status}: {text.decode()[:200]}")
 
