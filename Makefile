@@ -29,7 +29,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
 	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \
-	packages
+	packages protocol-fuzz large-dump
 
 help:
 	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
@@ -53,6 +53,8 @@ help:
 	@echo "make sql-random    compare random queries and writes with PostgreSQL (COUNT=100000 SEED=7)"
 	@echo "make sql-logic     run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
 	@echo "make sql-django    replay recorded statements of Django's tests on both (FILE=recorded.jsonl.xz)"
+	@echo "make protocol-fuzz send malformed messages to the SQL server (ROUNDS=100000)"
+	@echo "make large-dump    move a million rows in and out with pg_dump and pg_restore (ARGS=\"--rows 100000\")"
 	@echo "make tpcc          run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
 	@echo "make tpch          compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
 	@echo "make bench         run the benchmarks, side by side with PostgreSQL"
@@ -154,6 +156,13 @@ sql-logic: venv
 
 sql-django: venv
 	$(PYTHON) -m tests.sql.django_replay $(FILE)
+
+protocol-fuzz: ROUNDS = 100000
+protocol-fuzz: venv
+	FUZZ_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest -vs --timeout=0 tests/pgwire/test_access.py -k malformed
+
+large-dump: compiled
+	$(PYTHON) -m tests.pgwire.large_dump $(ARGS)
 
 tpcc: venv
 	$(PYTHON) -m tests.sql.tpc.c $(ARGS)

@@ -64,6 +64,12 @@ class SqlServer:
         names = {"host": "PGHOST", "port": "PGPORT", "user": "PGUSER", "password": "PGPASSWORD", "dbname": "PGDATABASE"}
         return {**os.environ, **{names[name]: str(value) for name, value in self.options().items()}}
 
+    def resident_mb(self) -> int:
+        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmRSS:")[1].split()[0]) >> 10
+
+    def descriptors(self) -> int:
+        return len(list(Path(f"/proc/{self.process.pid}/fd").iterdir()))
+
     def shell(self, code: str) -> None:
         self.web.manage("shell", "--verbosity", "0", "-c", code)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import datetime
+import os
 import socket
 import struct
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from random import Random, randrange
@@ -25,7 +27,7 @@ from txstore.pgwire import startup as limits
 from txstore.pgwire.messages import framed, strings
 from txstore.pgwire.server import MOST_STRANGERS
 
-ROUNDS = 3_000
+ROUNDS = int(os.environ.get("FUZZ_ROUNDS", 3_000))  # `make protocol-fuzz` sets more
 SAMPLES = [
     "BEGIN ISOLATION LEVEL SERIALIZABLE, READ ONLY", "ROLLBACK TO SAVEPOINT a", "SAVEPOINT a", "COMMIT AND CHAIN",
     "SET LOCAL a.b TO E'x\\n', -1.5", "SHOW TIME ZONE", "RESET ALL", "PREPARE p (int, numeric(1)) AS SELECT $1",
@@ -150,6 +152,16 @@ def mutated(random: Random, message: bytes) -> bytes:
     return framed(message[:1], bytes(body))
 
 
+@pytest.fixture
+def no_leak(server: SqlServer) -> Iterator[None]:
+    descriptors, memory = server.descriptors(), server.resident_mb()
+    yield
+    eventually(lambda: server.descriptors() <= descriptors + 5, WAIT_S)
+    print(f"the server had {memory} MB, and now has {server.resident_mb()} MB")
+    assert server.resident_mb() < memory + 30
+
+
+@pytest.mark.usefixtures("no_leak")
 def test_malformed_messages_do_not_log_in(server: SqlServer) -> None:
     random, first = Random(seed := randrange(10**9)), b"n,,n=,r=abc"
     print("seed", seed)
@@ -167,6 +179,7 @@ def test_malformed_messages_do_not_log_in(server: SqlServer) -> None:
     assert server.log.read_text() == ""
 
 
+@pytest.mark.usefixtures("no_leak")
 def test_malformed_messages_of_a_user_get_errors(server: SqlServer) -> None:
     random = Random(seed := randrange(10**9))
     print("seed", seed)

@@ -7,7 +7,6 @@ import select
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -61,17 +60,13 @@ def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: p
     assert longest < 0.4
 
 
-def resident_mb(server: SqlServer) -> int:
-    return int(Path(f"/proc/{server.process.pid}/status").read_text().split("VmRSS:")[1].split()[0]) >> 10
-
-
 def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) -> None:
-    before, stray = resident_mb(server), bytes(15 << 20)
+    before, stray = server.resident_mb(), bytes(15 << 20)
     with ExitStack() as stack:
         for _ in range(20):
             raw = stack.enter_context(closing(Raw(stack.enter_context(server.connect("reader")))))
             raw.ask(framed(b"S", stray))
-        assert resident_mb(server) < before + 150
+        assert server.resident_mb() < before + 150
 
 
 @pytest.mark.parametrize("name", HOARDS)

@@ -71,11 +71,12 @@ class Writes:
 
     def _on_conflict(self) -> str:
         make, unique = self._make, [each for each in self._table.indexes if each.is_unique]
-        # With a deferrable key beside an immediate one over the same columns, the outcome depends on their order.
+        # If the clause covers a deferrable key and an immediate one, the outcome depends on their order.
         deferrable = [set(each.keys) for each in unique if not each.is_immediate]
-        keys = [each for each in unique if set(each.keys) not in deferrable or len(unique) == len(deferrable)]
+        is_mixed = 0 < len(deferrable) < len(unique)
+        keys = [each for each in unique if not is_mixed or set(each.keys) not in deferrable]
         if not keys or make.chance(0.35):
-            return " ON CONFLICT DO NOTHING" * make.chance(0.3)
+            return " ON CONFLICT DO NOTHING" * (make.chance(0.3) and not is_mixed)
         key = self._rng.choice(keys)
         head = f" ON CONFLICT ({', '.join(f'({each})' for each in key.keys)})"
         head += f" WHERE {key.condition}" if key.condition else ""
