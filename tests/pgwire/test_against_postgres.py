@@ -65,7 +65,7 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
         "COMMIT", CURSORS, "PREPARE p (int) AS SELECT $1, $2::text", [parse("SELECT $1", "s", 20), SYNC],
         "SELECT name, parameter_types::text, from_sql FROM pg_prepared_statements ORDER BY prepare_time",
         [parse("SELECT 1 FROM pg_catalog.pg_cursors WHERE name = $1"), bind(b"h"), execute(), SYNC], "DISCARD ALL",
-        CURSORS,
+        "SELECT 'pg_catalog.pg_cursors', count(*) FROM pg_catalog . pg_cursors",
     ],
     "a pipeline is atomic": [
         [parse("INSERT INTO t VALUES ($1)"), bind(b"7"), execute(), bind(b"1"), execute(), bind(b"8"), execute(), SYNC],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import select
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -11,12 +12,15 @@ from contextlib import ExitStack, closing, suppress
 import psycopg
 import pytest
 
-from tests.pgwire.raw import SYNC, Raw, bind, execute, parse, query
+from tests.e2e.test_supervisor import eventually
+from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query
 from tests.pgwire.site import WAIT_S, SqlServer
 from txstore.pgwire.messages import framed
 from txstore.pgwire.turns import TURN_S, Turns
 
 ARRAY = "SELECT string_to_array(repeat('::,', 100000) || '::', ',')::inet[]"
+WIDE = "SELECT chr(128512) || repeat('x', 1000000) FROM generate_series(1, 8)"
+LONG = f"SELECT /* \U0001f600 {chr(1) * 900_000} */ 1"
 FLOODS = {
     "skipped messages": execute("none") + framed(b"d") * 500_000 + SYNC,
     "a binary result": parse(ARRAY) + bind(results=(1,)) + execute() + SYNC,
@@ -31,6 +35,7 @@ FLOODS = {
 }
 HOARDS = {  # these many connections together exceed a user's memory
     "many statements": (3, query("SELECT pg_sleep(600);" + "END;" * 200_000)),
+    "an unread result": (8, parse(WIDE) + bind() + execute(most=2**31 - 1) + SYNC),
     "an unfinished row": (40, query("COPY t FROM STDIN") + framed(b"d", b"x" * 7_900_000)),
 }
 
@@ -72,6 +77,7 @@ def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) ->
 @pytest.mark.parametrize("name", HOARDS)
 def test_what_a_connection_holds_while_it_waits_counts_for_its_user(server: SqlServer, name: str) -> None:
     count, hoard = HOARDS[name]
+    eventually(lambda: not is_refused(server), WAIT_S)
     with ExitStack() as stack:
         sockets = []
         for _ in range(count):
@@ -79,8 +85,36 @@ def test_what_a_connection_holds_while_it_waits_counts_for_its_user(server: SqlS
             with suppress(ConnectionError):  # the server ends a connection whose message no longer fits
                 raw.socket.sendall(hoard)
             sockets.append(raw.socket)
-        while b"C53400" not in select.select(sockets, [], [], WAIT_S)[0][0].recv(1_000):
-            pass
+        eventually(lambda: any(b"C53400" in peeked(each) for each in sockets) or is_refused(server), WAIT_S)
+
+
+def peeked(connection: socket.socket) -> bytes:
+    return connection.recv(1_000, socket.MSG_PEEK) if select.select([connection], [], [], 0)[0] else b""
+
+
+def is_refused(server: SqlServer) -> bool:
+    with server.connect() as connection, closing(Raw(connection)) as raw:
+        return "E 53400" in raw.ask(query("SELECT 1"))
+
+
+def test_the_columns_of_a_described_statement_count_while_it_exists(server: SqlServer) -> None:
+    wide = f"SELECT {', '.join('*' * 40)} FROM (SELECT {', '.join('v' * 40)} FROM t) AS x"
+    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+        raw.ask(query("BEGIN"))
+        assert raw.ask(parse(LONG), *(bind(portal=f"p{n}") for n in range(280)), SYNC)[-1] == "Z b'T'", "16 MB remain"
+        answers = (raw.ask(parse(wide, f"s{n}"), describe("S", f"s{n}"), SYNC) for n in range(100))
+        assert any("E 53400" in each for each in answers)
+        assert raw.ask(query("ROLLBACK; DEALLOCATE ALL; SELECT 1"))[-2] == "C b'SELECT 1\\x00'"
+
+
+def test_listing_the_cursors_of_a_session_takes_little_memory(server: SqlServer) -> None:
+    portals = [bind(portal=f"p{n}") for n in range(50)]
+    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+        raw.ask(query("BEGIN"))
+        raw.ask(parse(LONG), *portals, SYNC)
+        before = server.resident_mb()
+        assert "D b'\\x00\\x01\\x00\\x00\\x00\\x0250'" in raw.ask(query("SELECT count(*) FROM pg_cursors"))
+        assert server.resident_mb() < before + 50
 
 
 def test_a_user_gets_no_more_of_the_loop_with_more_connections() -> None:

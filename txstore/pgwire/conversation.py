@@ -14,7 +14,7 @@ from functools import partial
 from nodes.errors import StoreError, TooLarge
 from txstore.pgwire import binary, commands, messages, own, portals, types
 from txstore.pgwire import settings as names
-from txstore.pgwire.channel import Channel
+from txstore.pgwire.channel import Channel, Closed
 from txstore.pgwire.commands import DDL, READ, WRITE, Command
 from txstore.pgwire.errors import Fatal, fields_of, refusal
 from txstore.pgwire.messages import Fields
@@ -93,13 +93,12 @@ class Conversation:
     # -- the simple protocol
 
     async def _on_query(self, fields: Fields) -> None:
-        found, user = await self._split(fields.string()), self._session.user
+        found, size = await self._split(fields.string())
         fields.end()
         self._session.statements.drop("")
         if not found:
             self._channel.send(messages.EMPTY)
-        size = await user.convert(len(found), lambda: sum([each.size for each in found]))
-        with user.reserving(size if size > ALWAYS_BYTES else 0):
+        with self._session.user.reserving(size):
             await self._run_all(found)
 
     async def _run_all(self, found: Sequence[Command]) -> None:
@@ -117,8 +116,17 @@ class Conversation:
             await (self._end_implicit_block() if portal.is_alone else self._channel.take_turns())
             self._complete(rows, count)
 
-    async def _split(self, text: str) -> Sequence[Command]:
-        return await self._session.user.convert(len(text), partial(commands.split, text))
+    async def _split(self, text: str) -> tuple[Sequence[Command], int]:
+        """Returns the commands, and the memory that must be reserved for them before anything is awaited."""
+
+        def split() -> tuple[Sequence[Command], int]:
+            if self._channel.is_closed:  # it may have waited long for its turn
+                raise Closed
+            found = commands.split(text)
+            size = sum([each.size for each in found])
+            return found, size if size > ALWAYS_BYTES else 0
+
+        return await self._session.user.convert(len(text), split)
 
     def _may_run_together(self, found: Sequence[Command]) -> bool:
         """Returns whether these last statements of a query can be one request. Its results cannot come in pages, so
@@ -137,12 +145,10 @@ class Conversation:
             encode = portals.encoder(rows.columns, formats)
             if given is None:
                 channel.send(messages.columns(rows.columns, formats))
-            with self._session.user.holding(0 if most else rows.size):
-                async for batch in rows.batches(most):
-                    size = size_of(batch) if BINARY in formats else 0
-                    channel.send(await self._session.user.convert(size, partial(_data_rows, encode, batch)))
-                    count += len(batch)
-                    await channel.take_turns()
+            async for batch in rows.batches(most):
+                size = size_of(batch) if BINARY in formats else 0
+                await self._session.send_part(rows, size, partial(_data_rows, encode, batch))
+                count += len(batch)
         return count
 
     def _complete(self, rows: Rows, count: int) -> None:
@@ -155,7 +161,7 @@ class Conversation:
         session, name = self._session, fields.string()
         if not name:
             session.statements.drop(name)
-        found = await self._split(fields.string())
+        found, size = await self._split(fields.string())
         oids = fields.numbers("I")
         fields.end()
         if len(found) > 1:
@@ -165,11 +171,12 @@ class Conversation:
         statement = Prepared(None, [0 if each == _UNKNOWN else each for each in oids])
         for command in found:
             session.refuse_if_failed(command)
-            size = len(command.sql) + 4 * len(oids)
-            statement.command = await session.user.convert(size, partial(_with_casts, command, oids))
-            statement.oids += [0] * (command.count - len(oids))
-            if command.kind in (READ, WRITE) and await self._channel.next_type() == SYNC:
-                await own.describe(session, replace(statement))  # the client only wants to see its errors
+            with session.user.reserving(size):
+                work = len(command.sql) + 4 * len(oids)
+                statement.command = await session.user.convert(work, partial(_with_casts, command, oids))
+                statement.oids += [0] * (command.count - len(oids))
+                if command.kind in (READ, WRITE) and await self._channel.next_type() == SYNC:
+                    await own.describe(session, replace(statement))  # the client only wants to see its errors
         session.statements.put(name, statement, statement.size)
         self._channel.send(messages.PARSED)
 

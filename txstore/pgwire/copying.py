@@ -123,12 +123,10 @@ async def _copy_out(session: Session, query: Command, options: Options, is_alone
     if options.has_header and options.format != "binary":
         channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
     start = format.start  # drivers expect it in one message with the first row
-    with session.user.holding(rows.size):
-        async for batch in rows.batches():
-            channel.send(await session.user.convert(size_of(batch), partial(_copy_data, format, start, batch)))
-            count += len(batch)
-            start = b"" if count else format.start
-            await channel.take_turns()
+    async for batch in rows.batches():
+        await session.send_part(rows, size_of(batch), partial(_copy_data, format, start, batch))
+        count += len(batch)
+        start = b"" if count else format.start
     channel.send((messages.framed(b"d", start + format.finish) if format.finish else b"") + messages.COPY_DONE)
     return count
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from sys import getsizeof
 
 from nodes.errors import TooLarge
 from nodes.requests import Column, Result
@@ -11,20 +12,23 @@ Row = list[str | None]
 NextPage = Callable[[bytes], Awaitable[Result]]
 
 CELL_BYTES = 64  # the memory of a value besides its text
+COLUMN_BYTES = 250
 MOST_LOADED_BYTES = 128 << 20
 ROWS_AT_ONCE = 500
 
 
 class Rows:
     """`columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it `is_counted`, the
-    number of delivered rows belongs at its end. `next_page` reads the pages that follow the first `result`."""
+    number of delivered rows belongs at its end. `next_page` reads the pages that follow the first `result`,
+    and `on_page` is called after each. `size` estimates the memory that this holds, in bytes."""
 
     def __init__(
         self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
     ) -> None:
         self.columns: list[Column] | None = None if result is None else result.columns
         self.tag, self.is_counted = tag, is_counted
-        self._rows, self._at = [] if result is None else result.rows, 0
+        self.on_page: Callable[[], None] = lambda: None
+        self._hold([] if result is None else result.rows)
         self._cursor, self._next_page = b"" if result is None else result.next, next_page
 
     @classmethod
@@ -35,22 +39,21 @@ class Rows:
     def is_over(self) -> bool:
         return self._at >= len(self._rows) and not self._cursor
 
-    @property
-    def size(self) -> int:
-        """Estimates the memory of the rows that it holds, in bytes."""
-        return size_of(self._rows)
+    def _hold(self, rows: list[Row]) -> None:
+        self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
 
     async def batches(self, most: int = 0) -> AsyncIterator[list[Row]]:
         """Yields the next `most` rows, or all."""
         left = most or float("inf")
         while left and not self.is_over:
             if self._at >= len(self._rows):
-                self._rows, self._at = await self._page(), 0
+                self._hold(await self._page())
+                self.on_page()
             batch = self._rows[self._at : self._at + min(left, ROWS_AT_ONCE)]
             self._at, left = self._at + len(batch), left - len(batch)
             yield batch
         if self.is_over:
-            self._rows, self._at = [], 0
+            self._hold([])
 
     def part(self, count: int) -> Rows:
         """Returns the next `count` rows as the result of FETCH."""
@@ -65,11 +68,11 @@ class Rows:
 
     async def load(self) -> None:
         """Reads all pages now, so that they do not show what the transaction changes later. Raises TooLarge."""
-        size = self.size
         while self._cursor:
             page = await self._page()
             self._rows += page
-            if (size := size + size_of(page)) > MOST_LOADED_BYTES:
+            self.size += size_of(page)
+            if self.size > MOST_LOADED_BYTES:
                 words = f"a cursor of a transaction that takes locks has at most {MOST_LOADED_BYTES >> 20} MiB"
                 raise TooLarge(f"{words}: use BEGIN READ ONLY")
 
@@ -81,4 +84,9 @@ class Rows:
 
 
 def size_of(rows: list[Row]) -> int:
-    return sum([CELL_BYTES + len(each or "") for row in rows for each in row]) + CELL_BYTES * len(rows)
+    """A single character outside Latin-1 can make a text four times as large."""
+    return sum([getsizeof(each) + 16 for row in rows for each in row]) + CELL_BYTES * len(rows)
+
+
+def size_of_columns(columns: list[Column]) -> int:
+    return COLUMN_BYTES * len(columns)

@@ -15,7 +15,7 @@ from txstore.pgwire.commands import DDL, Command
 from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.listening import Hub
 from txstore.pgwire.portals import Portal, Prepared
-from txstore.pgwire.rows import Rows
+from txstore.pgwire.rows import Rows, size_of_columns
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.transactions import Params, Transactions
 from txstore.pgwire.users import LONG_BYTES, Kept, User
@@ -85,11 +85,19 @@ class Session:
         else:
             if session_views.are_read_by(command):
                 fill = partial(session_views.filled, command, params, self.portals, self.statements)
-                command, params = await self.user.convert(self.user.kept_bytes, fill)
+                command, params = await self.user.convert(self.user.kept_bytes + len(command.sql), fill)
             rows = await self.transactions.run(command, params, portal.is_alone)
         if statement.is_described and _oids(rows.columns) != _oids(statement.columns):
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
         return rows
+
+    async def send_part(self, rows: Rows, size: int, encode: Callable[[], bytes]) -> None:
+        """Encodes `size` bytes of the rows, and sends them. Both forms count for the user until the client reads."""
+        with self.user.holding(rows.size):
+            data = await self.user.convert(size, encode)
+            with self.user.holding(2 * len(data)):  # the socket's buffer has a copy
+                self.channel.send(data)
+                await self.channel.take_turns()
 
     async def _advisory(self, call: advisory.Call, params: Params) -> Rows:
         transactions, seconds = self.transactions, self.settings.timeout_ms / 1000
@@ -115,6 +123,8 @@ class Session:
             result = await self.transactions.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
             inferred = result.description.parameters
+            if not statement.is_described:
+                self.user.hold_for(statement, size_of_columns(result.columns))
         statement.infer(inferred)
 
     def refuse_if_failed(self, command: Command) -> None:
@@ -161,6 +171,12 @@ class Session:
         if portal.rows is not None and (portal.rows.tag == "FETCH" or (block is not None and block.open is not None)):
             await portal.rows.load()
         self.portals.put(name, portal, portal.size)
+        if portal.rows is not None:
+            portal.rows.on_page = partial(self._count_again, name)
+
+    def _count_again(self, name: str) -> None:
+        if (portal := self.portals.get(name)) is not None:
+            self.portals.put(name, portal, portal.size)
 
     def set(self, name: str, value: str | None, is_local: bool) -> None:
         self.transactions.enter()

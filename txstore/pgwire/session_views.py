@@ -11,12 +11,16 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
+from nodes.errors import TooLarge
+from nodes.tokens import tokens_of
 from txstore.pgwire.commands import READ, Command
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.transactions import Params
 from txstore.pgwire.users import Kept
 
-_QUALIFIED = re.compile(r"\bpg_catalog\.(?=pg_(cursors|prepared_statements)\b)", re.I)
+MOST_CHARACTERS, SHOWN_CHARACTERS = 400_000, 1_000  # of all rows, and of one statement
+
+_VIEWS = ("pg_cursors", "pg_prepared_statements")
 _READS = re.compile(r"select\b.*\bpg_(cursors|prepared_statements)\b", re.I | re.S)
 _WITH = """WITH pg_cursors AS (SELECT * FROM json_to_recordset({0} -> 0) AS (name text, statement text,
     is_holdable bool, is_binary bool, is_scrollable bool, creation_time timestamptz)),
@@ -32,7 +36,10 @@ def are_read_by(command: Command) -> bool:
 def filled(
     command: Command, params: Params, portals: Kept[Portal], statements: Kept[Prepared]
 ) -> tuple[Command, Params]:
-    """Returns the command and its parameters as the store must run them."""
+    """Returns the command and its parameters as the store must run them. Raises TooLarge."""
+    listed = [*((name, each.statement) for name, each in portals), *statements]
+    if sum([SHOWN_CHARACTERS // 10 + len(_text(each)) + len(each.oids) for _, each in listed]) > MOST_CHARACTERS:
+        raise TooLarge("this session has too many cursors and prepared statements to list them: close some")
     cursors = [
         {**_row(name, each.statement), "is_holdable": each.is_held, "is_binary": False, "is_scrollable": False,
          "creation_time": _time_of(each.made_at)}
@@ -44,13 +51,27 @@ def filled(
         for name, each in statements if name
     ]  # fmt: skip
     start = _WITH.format(f"${len(params) + 1}::text::json")
-    sql = start + _QUALIFIED.sub(lambda found: " " * len(found[0]), command.sql)
+    sql = start + _unqualified(command.sql)
     shifts = ((len(start), len(start)), *((end + len(start), length) for end, length in command.shifts))
     return command._replace(sql=sql, shifts=shifts), [*params, msgspec.json.encode([cursors, prepared]).decode()]
 
 
+def _unqualified(sql: str) -> str:
+    """Puts spaces in place of `pg_catalog.` before the views, so that all positions stay."""
+    tokens, pieces, end = tokens_of(sql), list[str](), 0
+    for schema, dot, view in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        if (schema.word.strip('"'), dot.word) == ("pg_catalog", ".") and view.word.strip('"') in _VIEWS:
+            pieces += [sql[end : schema.start], " " * (view.start - schema.start)]
+            end = view.start
+    return "".join(pieces) + sql[end:]
+
+
 def _row(name: str, statement: Prepared) -> dict[str, object]:
-    return {"name": name, "statement": "" if statement.command is None else statement.command.sql}
+    return {"name": name[:63], "statement": _text(statement)}
+
+
+def _text(statement: Prepared) -> str:
+    return "" if statement.command is None else statement.command.sql[:SHOWN_CHARACTERS]
 
 
 def _time_of(monotonic_ns: int) -> datetime:

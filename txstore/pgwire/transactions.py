@@ -148,6 +148,8 @@ class Transactions:
         if takes_turn:
             await (self.interrupts.interruptible(turns.acquire) if turns.locked() else turns.acquire())
         try:
+            if takes_turn:
+                self._user.reserve(0)  # the results of those before it may have used up the memory
             return await (self.interrupts.fenced_if_interrupted if writes else self.interrupts.interruptible)(submit)
         except StoreError as error:
             raise commands[max(0, min(error.info.statement, len(commands) - 1))].located(error) from None

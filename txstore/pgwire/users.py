@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Generic, NamedTuple, TypeVar
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 from django.contrib.auth.models import User as DjangoUser
 from django.db import Error, connection
@@ -131,6 +131,14 @@ class User:
             yield
         finally:
             self.kept_bytes -= size
+
+    def hold_for(self, holder: object, size: int) -> None:
+        """Counts memory in the same way, for as long as `holder` exists."""
+        self.kept_bytes += size
+        finalize(holder, self._release, size).atexit = False
+
+    def _release(self, size: int) -> None:
+        self.kept_bytes -= size
 
 
 class Kept(Generic[T]):
