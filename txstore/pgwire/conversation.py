@@ -21,6 +21,7 @@ from txstore.pgwire.messages import Fields
 from txstore.pgwire.portals import BINARY, Portal, Prepared, formats_for
 from txstore.pgwire.rows import Row, Rows, size_of
 from txstore.pgwire.session import Session
+from txstore.pgwire.users import LONG_BYTES
 
 MOST_TOGETHER = 1_000
 MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values become
@@ -120,7 +121,7 @@ class Conversation:
         """Returns the commands, and the memory that must be reserved for them before anything is awaited."""
 
         def split() -> tuple[Sequence[Command], int]:
-            if self._channel.is_closed:  # it may have waited long for its turn
+            if self._channel.is_closed and len(text) > LONG_BYTES:  # it has waited for its turn
                 raise Closed
             found = commands.split(text)
             size = sum([each.size for each in found])
