@@ -7,7 +7,7 @@ project's `screenshots/` for people to review.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, Request, expect, sync_playwright
@@ -121,10 +121,10 @@ class Window:
         self.theme = before
         self.page.evaluate(OTHER_THEME)
 
-    def review(self, name: str) -> None:
+    def review(self, name: str, widths: Sequence[int] = WIDTHS) -> None:
         """Checks the layout of the open page at each width and in each theme, and saves a picture of each."""
         before = self.width
-        for self.width in WIDTHS:
+        for self.width in widths:
             self.page.set_viewport_size({"width": self.width, "height": 900})
             for _ in self.themes():
                 assert (self.overflow(), self.empty_boxes(), self.torn_facts()) == (0, [], []), name

@@ -10,7 +10,6 @@ import shutil
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from itertools import product
 from uuid import uuid4
 
 import pytest
@@ -18,7 +17,7 @@ from playwright.sync_api import Browser, expect
 
 from nodes.client import Cluster
 from nodes.errors import ConstraintViolation
-from tests.e2e.browser import THEMES, WIDTHS, Window
+from tests.e2e.browser import Window
 from tests.e2e.cluster import LocalCluster
 from tests.e2e.load import Load, open_bank, transfer
 from tests.e2e.web import WebServer
@@ -80,8 +79,7 @@ def window(web: WebServer, browser: Browser) -> Iterator[Window]:
     opened.context.close()
 
 
-@pytest.mark.parametrize("theme", THEMES)
-@pytest.mark.parametrize("width", WIDTHS)
+@pytest.mark.parametrize(("width", "theme"), [(1440, "light"), (390, "dark")])
 def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hosts(
     web: WebServer, browser: Browser, client: Cluster, width: int, theme: str
 ) -> None:
@@ -113,19 +111,14 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
         window.open(path)
         if name == "cluster":
             expect(window.page.locator(".tx-chart .u-over")).to_be_visible()
-        window.shoot(name)
         if name == "transaction" and width == 390:
             assert set(window.page.locator(".tx-steps li > span:last-child").evaluate_all(LEFT)) == {0}
-        assert window.overflow() == 0, f"{name} is {window.overflow()} pixels too wide"
-        assert window.empty_boxes() == [], name
-        assert window.torn_facts() == [], name
+        window.review(name, widths=[width])
     assert (window.errors, window.foreign) == ([], [])
     window.context.close()
 
 
-def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(
-    browser: Browser, web: WebServer, client: Cluster
-) -> None:
+def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(window: Window, client: Cluster) -> None:
     """Imitates a program whose database `billing` died after the decision. Recent decisions are not listed."""
     prepared_us, now = time.time_ns() // 1_000, datetime.now(UTC)
     client.execute(decisions.TABLE)
@@ -137,28 +130,18 @@ def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(
         id = client.execute_many([(insert, [key, part, alias, prepared, decided, prepared + decisions.EXPIRES])]).id
         committed = (id, time.time_ns() // 1_000, "committed", "default", "")
         client.note([*((id, prepared_us, "prepared", each, "") for each in ("default", "billing")), committed])
-    for width, theme in product(WIDTHS, THEMES):
-        window = Window(browser, web.address, width, theme)
-        window.log_in(web.password)
-        window.open("/admin/in-doubt/")
-        late = window.page.locator(".tx-card", has_text="Databases that have not committed")
-        expect(late.locator("h3")).to_contain_text(["billing waits for", "billing waits for"])
-        _look(window, "in-doubt-databases")
-        late.get_by_role("link").first.click()
-        window.page.locator("a.tx-line", has_text="committed").click()
-        databases = window.page.locator(".tx-card", has_text="Committed (UTC)")
-        expect(databases.locator("tbody tr", has_text="billing")).to_contain_text("not known yet")
-        expect(databases.locator("tbody tr", has_text="default")).not_to_contain_text("not known yet")
-        _look(window, "transaction-databases")
-        assert (window.errors, window.foreign) == ([], [])
-        window.context.close()
+    window.open("/admin/in-doubt/")
+    late = window.page.locator(".tx-card", has_text="Databases that have not committed")
+    expect(late.locator("h3")).to_contain_text(["billing waits for", "billing waits for"])
+    window.review("in-doubt-databases")
+    late.get_by_role("link").first.click()
+    window.page.locator("a.tx-line", has_text="committed").click()
+    databases = window.page.locator(".tx-card", has_text="Committed (UTC)")
+    expect(databases.locator("tbody tr", has_text="billing")).to_contain_text("not known yet")
+    expect(databases.locator("tbody tr", has_text="default")).not_to_contain_text("not known yet")
+    window.review("transaction-databases")
+    assert (window.errors, window.foreign) == ([], [])
     client.execute("DROP TABLE txstore_decisions")
-
-
-def _look(window: Window, name: str) -> None:
-    window.shoot(name)
-    assert window.overflow() == 0, f"{name} is {window.overflow()} pixels too wide"
-    assert (window.empty_boxes(), window.torn_facts()) == ([], []), name
 
 
 def test_the_dark_theme_is_dark_and_the_light_one_light(web: WebServer, browser: Browser) -> None:

@@ -113,8 +113,7 @@ def test_an_unreachable_cluster_is_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("said")
-@pytest.mark.parametrize("theme", ["light", "dark"])
-@pytest.mark.parametrize("width", [1440, 390])
+@pytest.mark.parametrize(("width", "theme"), [(1440, "light"), (390, "dark")])
 def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Browser, width: int, theme: str) -> None:
     planted = web.manage("shell", "-v", "0", "-c", PLANT).strip()
     window = Window(browser, web.address, width, theme)
@@ -122,19 +121,17 @@ def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Bro
     window.open("/admin/monitoring/selfcheck/")
     expect(window.page.locator("#result_list").get_by_text("G2-item").first).to_be_visible()
     expect(window.page.locator("#result_list").get_by_text("no anomaly").first).to_be_visible()
-    window.shoot("selfchecks")
-    assert window.overflow() == 0
+    window.review("selfchecks", widths=[width])
     window.open(f"/admin/monitoring/selfcheck/{planted}/change/")
     expect(window.page.get_by_text("T0 read [] of x, and T1 then appended 1")).to_be_visible()
     expect(window.page.locator("h1").get_by_text("List-append fail")).to_be_visible()
-    window.shoot("selfcheck")
-    assert (window.overflow(), window.cut_words()) == (0, [])
+    window.review("selfcheck", widths=[width])
+    assert window.cut_words() == []
     for name, words in (("flip", "the anomaly that was found before stays"), ("standing", "nothing was judged")):
         window.open(f"/admin/monitoring/{name}/?check_name=self_check")
         expect(window.page.locator("#result_list").get_by_text(words).first).to_be_visible()
         assert window.cut_words() == []
-        window.shoot(f"selfcheck-{name}s")
-        assert window.overflow() == 0
+        window.review(f"selfcheck-{name}s", widths=[width])
     assert (window.errors, window.foreign) == ([], [])
     window.context.close()
 
