@@ -69,7 +69,8 @@ class Session:
         return message
 
     def _release_message(self) -> None:
-        self.user.kept_bytes, self._message_bytes = self.user.kept_bytes - self._message_bytes, 0
+        self.user.release(self._message_bytes)
+        self._message_bytes = 0
 
     async def execute(self, portal: Portal) -> Rows:
         """Runs the portal's statement."""

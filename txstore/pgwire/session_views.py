@@ -14,11 +14,13 @@ import msgspec
 from nodes.errors import TooLarge
 from nodes.tokens import tokens_of
 from txstore.pgwire.commands import READ, Command
+from txstore.pgwire.notifications import NAME_BYTES
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.transactions import Params
 from txstore.pgwire.users import Kept
 
 MOST_CHARACTERS, SHOWN_CHARACTERS = 400_000, 1_000  # of all rows, and of one statement
+ROW_CHARACTERS = 100  # a row counts this much besides its statement
 
 _VIEWS = ("pg_cursors", "pg_prepared_statements")
 _READS = re.compile(r"select\b.*\bpg_(cursors|prepared_statements)\b", re.I | re.S)
@@ -37,8 +39,8 @@ def filled(
     command: Command, params: Params, portals: Kept[Portal], statements: Kept[Prepared]
 ) -> tuple[Command, Params]:
     """Returns the command and its parameters as the store must run them. Raises TooLarge."""
-    listed = [*((name, each.statement) for name, each in portals), *statements]
-    if sum([SHOWN_CHARACTERS // 10 + len(_text(each)) + len(each.oids) for _, each in listed]) > MOST_CHARACTERS:
+    listed = [each.statement for _, each in portals] + [each for _, each in statements]
+    if sum([ROW_CHARACTERS + len(_text(each)) + len(each.oids) for each in listed]) > MOST_CHARACTERS:
         raise TooLarge("this session has too many cursors and prepared statements to list them: close some")
     cursors = [
         {**_row(name, each.statement), "is_holdable": each.is_held, "is_binary": False, "is_scrollable": False,
@@ -67,7 +69,7 @@ def _unqualified(sql: str) -> str:
 
 
 def _row(name: str, statement: Prepared) -> dict[str, object]:
-    return {"name": name[:63], "statement": _text(statement)}
+    return {"name": name[:NAME_BYTES], "statement": _text(statement)}
 
 
 def _text(statement: Prepared) -> str:

@@ -68,7 +68,7 @@ class Transactions:
 
     async def run(self, command: Command, params: Params, is_alone: bool) -> Rows:
         """`is_alone` is as in `Portal`."""
-        self._user.reserve(0)
+        self._user.require_room()
         statement = self._statement(command, params)
         if command.kind == DDL:
             return (await self.run_together([command], is_alone))[0]
@@ -149,7 +149,7 @@ class Transactions:
             await (self.interrupts.interruptible(turns.acquire) if turns.locked() else turns.acquire())
         try:
             if takes_turn:
-                self._user.reserve(0)  # the results of those before it may have used up the memory
+                self._user.require_room()  # the results of those before it may have used up the memory
             return await (self.interrupts.fenced_if_interrupted if writes else self.interrupts.interruptible)(submit)
         except StoreError as error:
             raise commands[max(0, min(error.info.statement, len(commands) - 1))].located(error) from None

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Generic, NamedTuple, TypeVar
 from weakref import WeakValueDictionary, finalize
 
@@ -106,22 +106,25 @@ class User:
         async with self._converting:
             return await asyncio.get_running_loop().run_in_executor(_CONVERTING, function)
 
-    def reserve(self, size: int) -> None:
-        """Counts memory that the user holds. Raises TooManyRequests."""
+    def require_room(self, size: int = 0) -> None:
+        """Raises TooManyRequests unless the user may hold this much more memory."""
         if self.kept_bytes + size > MOST_KEPT_BYTES:
             words = f"this user's prepared statements, cursors and unread results have over {MOST_KEPT_BYTES >> 20} MiB"
             raise TooManyRequests(f"{words}: close some, or read many rows in a READ ONLY transaction")
+
+    def reserve(self, size: int) -> None:
+        """Counts memory until `release`. Raises TooManyRequests."""
+        self.require_room(size)
         self.kept_bytes += size
 
-    @contextmanager
-    def reserving(self, size: int) -> Iterator[None]:
+    def release(self, size: int) -> None:
+        self.kept_bytes -= size
+
+    def reserving(self, size: int) -> AbstractContextManager[None]:
         """Counts memory during the block. Raises TooManyRequests, unless `size` is 0."""
         if size:
-            self.reserve(size)
-        try:
-            yield
-        finally:
-            self.kept_bytes -= size
+            self.require_room(size)
+        return self.holding(size)
 
     @contextmanager
     def holding(self, size: int) -> Iterator[None]:
@@ -130,15 +133,12 @@ class User:
         try:
             yield
         finally:
-            self.kept_bytes -= size
+            self.release(size)
 
     def hold_for(self, holder: object, size: int) -> None:
         """Counts memory in the same way, for as long as `holder` exists."""
         self.kept_bytes += size
-        finalize(holder, self._release, size).atexit = False
-
-    def _release(self, size: int) -> None:
-        self.kept_bytes -= size
+        finalize(holder, self.release, size).atexit = False
 
 
 class Kept(Generic[T]):
@@ -163,7 +163,7 @@ class Kept(Generic[T]):
 
     def drop(self, name: str) -> None:
         if name in self._objects:
-            self._user.kept_bytes -= self._objects.pop(name)[1]
+            self._user.release(self._objects.pop(name)[1])
 
     def clear(self) -> None:
         for name in list(self._objects):
