@@ -32,6 +32,11 @@ ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
 
 
+def memory_kb(pid: int, kind: str) -> int:
+    """Returns one figure of /proc/PID/status, such as VmRSS. Raises OSError or IndexError if the process has ended."""
+    return int(Path(f"/proc/{pid}/status").read_text().split(f"{kind}:")[1].split()[0])
+
+
 def descendants(pid: int) -> list[int]:
     """Returns the pids of its children, recursively."""
     try:

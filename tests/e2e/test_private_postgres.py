@@ -22,7 +22,7 @@ from nodes.errors import ExpectationFailed, StoreError, TooLarge
 from nodes.helpers.priority import LOWEST
 from nodes.mirror.connection import MOST_KEPT_BYTES
 from nodes.mirror.server import Server, installation
-from tests.e2e.cluster import ROOT, LocalCluster, descendants, served
+from tests.e2e.cluster import ROOT, LocalCluster, descendants, memory_kb, served
 from tests.e2e.logs import faults
 from tests.e2e.test_supervisor import eventually
 
@@ -155,7 +155,7 @@ def test_a_helper_does_not_take_in_a_huge_result(local_cluster: LocalCluster, cl
     with pytest.raises(TooLarge):
         client.query("SELECT repeat('a', 30000000 + n) FROM generate_series(1, 99) AS n", timeout=WAIT_S)
     for pid in named(local_cluster, "txstore-helper"):
-        assert int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) < 1_200_000  # kB
+        assert memory_kb(pid, "VmHWM") < 1_200_000
     assert client.query(JOIN, timeout=WAIT_S)[0] == [2]
 
 
@@ -166,8 +166,7 @@ def test_no_statement_leaves_memory_behind_for_the_next(local_cluster: LocalClus
 
     def most_bytes() -> int:
         with suppress(OSError, IndexError):  # a process has just ended
-            states = [Path(f"/proc/{pid}/status").read_text() for pid in named(local_cluster, "postgres")]
-            return max(int(each.split("VmData:")[1].split()[0]) for each in states) << 10
+            return max(memory_kb(pid, "VmData") for pid in named(local_cluster, "postgres")) << 10
         return MOST_KEPT_BYTES
 
     eventually(lambda: most_bytes() < MOST_KEPT_BYTES, WAIT_S)
@@ -195,7 +194,7 @@ def test_no_statement_fills_the_disk(local_cluster: LocalCluster, client: Cluste
 
 def test_the_node_gets_the_plan_of_a_repeated_text_only_once(local_cluster: LocalCluster, client: Cluster) -> None:
     def peak_kb() -> int:
-        return int(Path(f"/proc/{local_cluster.processes[1].pid}/status").read_text().split("VmHWM:")[1].split()[0])
+        return memory_kb(local_cluster.processes[1].pid, "VmHWM")
 
     client.execute(f"CREATE TABLE wide (id INT PRIMARY KEY, {', '.join(f'c{n} INT' for n in range(990))})", timeout=60)
     before, text = peak_kb(), "SELECT md5(c{}::text) FROM wide WHERE id = 2"

@@ -126,11 +126,11 @@ def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Bro
     expect(window.page.get_by_text("T0 read [] of x, and T1 then appended 1")).to_be_visible()
     expect(window.page.locator("h1").get_by_text("List-append fail")).to_be_visible()
     window.review("selfcheck", widths=[width])
-    assert window.cut_words() == []
+    assert [window.cut_words() for _ in window.themes()] == [[], []]
     for name, words in (("flip", "the anomaly that was found before stays"), ("standing", "nothing was judged")):
         window.open(f"/admin/monitoring/{name}/?check_name=self_check")
         expect(window.page.locator("#result_list").get_by_text(words).first).to_be_visible()
-        assert window.cut_words() == []
+        assert [window.cut_words() for _ in window.themes()] == [[], []]
         window.review(f"selfcheck-{name}s", widths=[width])
     assert (window.errors, window.foreign) == ([], [])
     window.context.close()

@@ -12,7 +12,7 @@ from typing import Any
 
 import psycopg
 
-from tests.e2e.cluster import HOST, ROOT, LocalCluster, free_ports, served, tied_to_us
+from tests.e2e.cluster import HOST, ROOT, LocalCluster, free_ports, memory_kb, served, tied_to_us
 from tests.e2e.test_supervisor import eventually
 from tests.e2e.web import WebServer
 
@@ -65,7 +65,7 @@ class SqlServer:
         return {**os.environ, **{names[name]: str(value) for name, value in self.options().items()}}
 
     def resident_mb(self) -> int:
-        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmRSS:")[1].split()[0]) >> 10
+        return memory_kb(self.process.pid, "VmRSS") >> 10
 
     def descriptors(self) -> int:
         return len(list(Path(f"/proc/{self.process.pid}/fd").iterdir()))
