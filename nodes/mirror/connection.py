@@ -191,26 +191,54 @@ def _open(home: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
         if b"does not exist" in connection.error_message:
             _create(home, database)
             connection = _connect(home, "txstore", database)
-        claimed = None
-        with suppress(psycopg.OperationalError):
-            claimed = cells(connection.exec_(b"CALL txstore_claim(NULL)")) if _is_open(connection) else None
-        if claimed == [[b"t"]]:
+        claimed = _claim(connection)
+        if claimed:
+            slot.truncate(1)  # `shrink_abandoned` looks for this mark
             return slot, connection
         why = connection.error_message.decode(errors="replace")
         connection.finish()
         slot.close()
-        if not claimed:
+        if claimed is None:
             raise ConnectionError(why)
     raise ConnectionError(f"an earlier session still uses the database {wanted}")
+
+
+def shrink_abandoned(home: Path) -> None:
+    """Frees the disk space in databases that helpers have left, because one may have been killed while it was writing.
+    A database that cannot be reached yet keeps its mark for the next call."""
+    for path in home.glob("mirror*"):
+        with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
+            if slot.tell():
+                fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if _shrink(home, path.name):
+                    slot.truncate(0)
+
+
+def _shrink(home: Path, database: str) -> bool:
+    connection = _connect(home, "txstore", database, "connect_timeout=2")
+    try:
+        if not _claim(connection):
+            return b"does not exist" in connection.error_message  # the server has started again
+        return connection.exec_(b"CALL txstore_shrink(NULL)").status == ExecStatus.COMMAND_OK
+    finally:
+        connection.finish()
+
+
+def _claim(connection: pq.abc.PGconn) -> bool | None:
+    """Returns False while an earlier session uses the database, and None if the server does not answer."""
+    with suppress(psycopg.OperationalError):
+        if _is_open(connection) and (rows := cells(connection.exec_(b"CALL txstore_claim(NULL)"))):
+            return rows == [[b"t"]]
+    return None
 
 
 def _is_open(connection: pq.abc.PGconn) -> bool:
     return connection.status == pq.ConnStatus.OK
 
 
-def _connect(home: Path, user: str, database: str) -> pq.abc.PGconn:
+def _connect(home: Path, user: str, database: str, more: str = "") -> pq.abc.PGconn:
     settings = "client_encoding=UTF8 options='' port=5432 sslmode=disable gssencmode=disable"  # whatever PG* says
-    return pq.PGconn.connect(f"host='{home}' user={user} dbname={database} {settings}".encode())
+    return pq.PGconn.connect(f"host='{home}' user={user} dbname={database} {settings} {more}".encode())
 
 
 def _slot(home: Path, database: str) -> tuple[IO[str], str]:
@@ -222,7 +250,7 @@ def _slot(home: Path, database: str) -> tuple[IO[str], str]:
 def _free_slots(home: Path) -> Iterator[tuple[IO[str], str]]:
     """Yields locked files, each with the name of the database that belongs to it."""
     for number in itertools.count():
-        slot = (home / f"mirror{number}").open("w")
+        slot = (home / f"mirror{number}").open("a")
         try:
             fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

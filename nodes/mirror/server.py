@@ -30,12 +30,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from nodes.mirror.connection import shrink_abandoned
+
 VERSION = "18"
 SETUP = Path(__file__).with_name("setup.sql")
 MOST_BYTES = 1 << 30  # of memory, for each of its processes
 MOST_FILE_BYTES = 256 << 20  # this stops a statement that keeps adding rows to a table
 AGAIN_S = 0.5  # the least time between two starts
-WATCH_S = 1.0  # how often the keeper looks whether the server's files still exist
+WATCH_S = 1.0  # how often the keeper looks whether the server's files still exist, and for abandoned databases
 SETTINGS = {
     "listen_addresses": "", "max_connections": 30, "restart_after_crash": "off", "log_min_messages": "panic",
     "log_checkpoints": "off", "fsync": "off", "synchronous_commit": "off", "full_page_writes": "off",
@@ -140,7 +142,7 @@ class Server:
         with self._start("postgres", "-D", data, *options, stderr=None) as process:
             ended = os.pidfd_open(process.pid)
             while not (ready := select.select([lifeline, ended], [], [], WATCH_S)[0]) and data.exists():
-                pass
+                shrink_abandoned(self.home)
             if lifeline not in ready:
                 log.error("the private PostgreSQL has ended or lost its files, and is started again")
             os.close(ended)
