@@ -100,6 +100,9 @@ class Store(Protocol):
     def configuration(self) -> Configuration | None:
         """Returns the group's members as of the last commit, or None if they have not changed since the founding."""
 
+    def check_applied(self) -> None:
+        """Raises ReplicaStopped unless the file is at the applied slot. A commit checks that too."""
+
     def begin(self) -> None: ...
     def commit(self) -> None:
         """Like every call after `begin`, this may raise ReplicaStopped, or StoreBlocked if a retry may succeed."""

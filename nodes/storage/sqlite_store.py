@@ -105,6 +105,14 @@ class SqliteStore:
     def configuration(self) -> Configuration | None:
         return self._configuration
 
+    def check_applied(self) -> None:
+        try:
+            ((slot,),) = self._main.execute("SELECT applied FROM engine_state")
+        except BROKEN as error:
+            raise failure(error, self.path) from error
+        if slot != self._applied:
+            raise self._fail(f"the file is not at the applied slot {self._applied}, but at {slot}")
+
     def _records_before(self, table: str, txn: bytes) -> list[tuple[bytes, bytes]]:
         """Returns one page of the ids below `txn` and their records, newest first. It is short enough for the loop."""
         sql = f"SELECT txn, record FROM {table} WHERE txn < ? ORDER BY txn DESC LIMIT {PAGE_RECORDS}"

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from nodes.core.oracle import COUNTED_MS, at_ms
 from nodes.core.txn.coordinator import RESERVATION_MS
 from nodes.replicas.driver import ORACLE_GROUP
-from tests.sim.timeline import MS
 from tests.sim.truth import demand
 
 if TYPE_CHECKING:
@@ -23,23 +22,18 @@ CLOCKS = "14 oracle beside the clocks"
 
 
 class ClockWatch:
-    """Call `look` before a clock changes and for each timestamp. `leaderships` counts the oracle's leaders."""
+    """Call `look` often, because the oracle's voters may change. `leaderships` counts the oracle's leaders."""
 
     def __init__(self) -> None:
         self.leaderships = 0
-        self._shown: dict[int, float] = {}  # each clock's highest reading, plus half of the time since
-        self._looked_at = 0
         self._majority = 0.0  # the highest time that a majority of the oracle's voters has shown
 
     def look(self, cluster: Cluster) -> None:
-        now = cluster.timeline.now
-        passed_ms, self._looked_at = (now - self._looked_at) / (2 * MS), now
-        for number, node in cluster.nodes.items():
-            if number not in cluster.buried:
-                self._shown[number] = max(self._shown.get(number, 0) + passed_ms, node.clock.read_ms())
+        for node in cluster.nodes.values():
+            node.clock.read_ms()
         for driver in cluster.drivers():
             voters = driver.placement.members(ORACLE_GROUP).voters
-            shown = sorted(self._shown[voter] for voter in voters)
+            shown = sorted(cluster.nodes[voter].clock.highest_ms for voter in voters)
             if shown:
                 self._majority = max(self._majority, shown[(len(shown) - 1) // 2])
 

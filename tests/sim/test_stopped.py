@@ -8,15 +8,17 @@ from typing import Any
 import pytest
 
 from nodes import ids
+from nodes.constants import Constants
 from nodes.core.txn.messages import PREPARE
 from nodes.core.txn.shard import Shard
 from nodes.core.txn.shard_state import FLUSH_TICKS
 from nodes.errors import ReplicaStopped
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
+from nodes.requests import Reply
 from nodes.sql.schema import Fragment
 from tests.core.txn.scene import execute
-from tests.sim.operations import shard_of
+from tests.sim.operations import START, Steps, shard_of
 from tests.sim.simulation import ACCOUNTS, Simulation
 from tests.sim.timeline import MS, SECOND
 
@@ -58,24 +60,52 @@ def test_a_failing_store_stops_only_its_replica(
         simulation.cluster.close()
 
 
+def throw_back(simulation: Simulation) -> tuple[Driver, Driver, int]:
+    """Adds 7 to an account of `s1`, and lets a follower's store silently forget that. Returns the leader, the follower
+    and the account."""
+    simulation.set_up()
+    simulation.cluster.run(5 * SECOND)
+    code = ids.group_code("s1")
+    leader = next(each for each in simulation.cluster.drivers() if each.groups[code].served_epoch)
+    follower = next(each for each in simulation.cluster.drivers() if each is not leader)
+    stores = simulation.cluster.nodes[follower.node].stores
+    before = stores.live["s1"]._main.db.serialize("main")
+    account = next(account for account in range(ACCOUNTS) if shard_of(account, follower.shards) == 1)
+    simulation._until_committed([("add", [account, 7])])
+    simulation.cluster.run(3 * SECOND)
+    stores._found["s1"] = before
+    stores._between.pop("s1", None)
+    assert stores.lose("s1", is_told=False)
+    return leader, follower, account
+
+
+@pytest.mark.parametrize("seed", [7, 8, 9])
+@pytest.mark.parametrize("word", ["look", "sum"])  # a helper runs the second one
+def test_a_follower_whose_store_has_fallen_back_serves_no_stale_read(seed: int, word: str) -> None:
+    simulation = Simulation(seed, "calm", constants=Constants())  # an idle shard then rarely writes
+    try:
+        _, follower, account = throw_back(simulation)
+        steps: Steps = [(word, [account] if word == "look" else [])]
+        right = START * (1 if word == "look" else ACCOUNTS) + 7
+        for _ in range(5):
+            asked = simulation.stale.ask(steps, follower.node, 400, 0)
+            simulation.cluster.run(100 * MS)
+            assert not isinstance(asked.told, Reply) or int(asked.told.results[0].rows[0][0]) == right
+        assert "is not at the applied slot" in follower.groups[ids.group_code("s1")].stopped
+        simulation.cluster.run(4 * SECOND)
+        assert isinstance(asked.told, Reply)
+        assert int(asked.told.results[0].rows[0][0]) == right
+    finally:
+        simulation.cluster.close()
+
+
 @pytest.mark.parametrize("seed", [7, 8, 9])
 def test_a_follower_whose_store_has_fallen_back_does_not_lead(seed: int) -> None:
     """The follower got no error and has written nothing since. As leader it would serve old data and diverge."""
     simulation = Simulation(seed, "calm")
     try:
-        simulation.set_up()
-        simulation.cluster.run(5 * SECOND)
+        leader, heir, account = throw_back(simulation)
         code = ids.group_code("s1")
-        leader = next(each for each in simulation.cluster.drivers() if each.groups[code].served_epoch)
-        heir = next(each for each in simulation.cluster.drivers() if each is not leader)
-        stores = simulation.cluster.nodes[heir.node].stores
-        before = stores.live["s1"]._main.db.serialize("main")
-        account = next(account for account in range(ACCOUNTS) if shard_of(account, heir.shards) == 1)
-        simulation._until_committed([("add", [account, 7])])
-        simulation.cluster.run(3 * SECOND)
-        stores._found["s1"] = before
-        stores._between.pop("s1", None)
-        assert stores.lose("s1", is_told=False)
         leader.groups[code].hand_over(heir.node)
         leader.wake()
         for _ in range(100):

@@ -25,15 +25,24 @@ EPOCH_MS = 1_700_000_000_000
 
 
 class Clock:
-    """A node's wall clock, which survives restarts."""
+    """A node's wall clock, which survives restarts.
+
+    `highest_ms` is its highest reading, plus half of the time between that reading and the last one.
+    """
 
     def __init__(self, timeline: Timeline, rng: random.Random) -> None:
         self.timeline = timeline
         self.offset_ms = rng.choice((0, 0, rng.randint(-400, 400), rng.randint(-20_000, 20_000)))
         self.rate = rng.choice((1.0, 1.0, rng.uniform(0.95, 1.05)))
+        self.highest_ms = 0.0
+        self._read_at = timeline.now
 
     def read_ms(self) -> int:
-        return EPOCH_MS + self.offset_ms + int(self.timeline.now * self.rate) // MS
+        now = self.timeline.now
+        shown_ms = EPOCH_MS + self.offset_ms + int(now * self.rate) // MS
+        self.highest_ms = max(self.highest_ms + (now - self._read_at) / (2 * MS), shown_ms)
+        self._read_at = now
+        return shown_ms
 
     def run_at(self, rate: float) -> None:
         """Changes the rate without a jump."""

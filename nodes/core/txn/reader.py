@@ -91,6 +91,8 @@ class Reader:
     def _answer(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
         answer: SnapshotRows | SnapshotRefused
         if rows is not None:
+            if message.slot:  # a follower may have written nothing since its file fell back to an older state
+                self.state.engine.check_applied()
             answer = SnapshotRows(message.number, self.host.group, rows)
         else:
             assert error is not None, "an answer needs rows or an error"
