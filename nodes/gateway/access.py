@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
@@ -14,7 +14,7 @@ from nodes.gateway.follower_reads import Wanted
 from nodes.gateway.statements import Rows, StalePlan
 from nodes.gateway.tasks import Future
 from nodes.reports.trace import Record
-from nodes.sql.gather.constraints import Check
+from nodes.sql.gather.constraints import Check, merged
 from nodes.sql.gather.reads import Parts
 from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment
 
@@ -55,10 +55,11 @@ class Steps:
 
     def __init__(self, session: Session, record: Record | None) -> None:
         self.session = session
-        self.deferred: list[Check] = []
         self._record = record
+        # These two are replaced, never modified, so that a savepoint can keep them.
+        self.deferred: list[Check] = []
         self._modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
-        self._saved_modes: dict[str, dict[str, bool]] = {}  # by savepoint
+        self._saved: dict[str, tuple[list[Check], dict[str, bool]]] = {}  # by savepoint
 
     async def run(self, parts: Parts, deadline: int) -> Rows:
         answer: Future[tuple[Rows, Held | None]] = Future()
@@ -91,27 +92,42 @@ class Steps:
     @contextmanager
     def as_a_whole(self) -> Iterator[None]:
         """Undoes all steps of the block if it fails."""
-        self.session.save(_CALL)
+        self.save(_CALL)
         try:
             yield
         except (StalePlan, StoreError):
-            self.session.back_to(_CALL)
+            self.back_to(_CALL)
             raise
         finally:
             self.session.savepoints.pop(_CALL, None)
 
     def save(self, name: str) -> None:
         self.session.save(name)
-        self._saved_modes = {each: self._saved_modes.get(each, {}) for each in self.session.savepoints}
-        self._saved_modes[name] = self._modes
+        self._saved = {each: kept for each, kept in self._saved.items() if each in self.session.savepoints}
+        self._saved[name] = self.deferred, self._modes
 
     def back_to(self, name: str) -> None:
+        """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.back_to(name)
-        self._modes = self._saved_modes[name]
+        self.deferred, self._modes = self._saved[name]
 
-    def set_constraints(self, names: tuple[str, ...], defers: bool) -> None:
+    def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[Check]:
+        """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""
         self._modes = {**self._modes, **dict.fromkeys(names, defers)} if names else {"": defers}
+        due = [check for check in self.deferred if not self._is_deferred(check)]
+        self.deferred = [check for check in self.deferred if self._is_deferred(check)]
+        return due
 
-    def is_deferred(self, check: Check) -> bool:
+    def defer(self, checks: Iterable[Check]) -> list[Check]:
+        """Keeps the checks that wait for the commit, and returns the others."""
+        due = []
+        for check in checks:
+            if self._is_deferred(check):
+                self.deferred = merged(self.deferred, check)
+            else:
+                due.append(check)
+        return due
+
+    def _is_deferred(self, check: Check) -> bool:
         usual = self._modes.get("", check.timing == DEFERRED)
         return check.timing != IMMEDIATE and self._modes.get(check.constraint.word, usual)

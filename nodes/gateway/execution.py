@@ -63,8 +63,7 @@ class Execution:
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, Steps):
-            access.set_constraints(*bound.constraints)
-            await reads.check([check for check in access.deferred if not access.is_deferred(check)])
+            await reads.check(access.set_constraints(*bound.constraints))
         if call is not None:
             with suppress(IndexUseless):
                 kind = Gathering if call.page is None else Paging

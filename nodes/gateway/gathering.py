@@ -56,8 +56,7 @@ class Gathering:
             raise StoreError.of(found.error)
         access = self._reads.access
         if isinstance(access, Steps):
-            access.deferred += [check for check in self._checks if access.is_deferred(check)]
-            await self._reads.check([check for check in self._checks if not access.is_deferred(check)])
+            await self._reads.check(access.defer(self._checks))
         self._bound.row_count = found.row_count
         if 0 <= self._bound.expect_rows != found.row_count and not self._bound.is_explained:
             raise ExpectationFailed.of_rows(self._bound.expect_rows, found.row_count)

@@ -28,7 +28,7 @@ def scratch_cluster() -> Iterator[tuple[Home, str]]:
         home, ports = Home(Path(folder, "home")), dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
         inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
         environment = {**inherited, **module_search(inherited), **SHAPE, **ports, "TXSTORE_HOME": str(home.path)}
-        command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent"]
+        command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent", "--without-celery"]
         up = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         stack.callback(up.communicate)
         stack.callback(up.terminate)

@@ -190,10 +190,10 @@ def _refuse_running(home: Home, file: TextIO) -> None:
         raise HomeError(f"txstore already runs on {home.path}, as process {file.read().strip()}.") from error
 
 
-def programs(home: Home, options: Options) -> list[Program]:
+def programs(home: Home, options: Options, with_celery: bool = True) -> list[Program]:
     """Returns all programs of the cluster, starting with the nodes that have not been removed."""
     nodes = [*home.founding_nodes(), *home.joining_nodes()]
-    return [*(_node(home, number, options.restart_s) for number in nodes), *_front(home)]
+    return [*(_node(home, number, options.restart_s) for number in nodes), *_front(home, with_celery)]
 
 
 def _node(home: Home, number: int, restart_s: float | None) -> Program:
@@ -210,15 +210,13 @@ def _node(home: Home, number: int, restart_s: float | None) -> Program:
     )
 
 
-def _front(home: Home) -> list[Program]:
+def _front(home: Home, with_celery: bool) -> list[Program]:
     celery = [sys.executable, "-m", "celery", "--app", "txstore.celery"]
-    commands = {
-        "web": [sys.executable, "-m", "txstore.web"],
-        "sql": [sys.executable, "-m", "txstore.pgwire"],
+    commands = {"web": [sys.executable, "-m", "txstore.web"], "sql": [sys.executable, "-m", "txstore.pgwire"]}
+    if with_celery:
         # The pool uses threads, because a pool of processes would outlive a killed worker.
-        "worker": [*celery, "worker", "--pool=threads", "--concurrency=4", "--without-gossip", "--without-mingle"],
-        "beat": [*celery, "beat", "--pidfile="],
-    }
+        pool = ["--pool=threads", "--concurrency=4", "--without-gossip", "--without-mingle"]
+        commands |= {"worker": [*celery, "worker", *pool], "beat": [*celery, "beat", "--pidfile="]}
     return [
         Program(name, command, home.log_file(name), restart_s=1.0, restart_s_max=BACK_OFF_S_MAX)
         for name, command in commands.items()

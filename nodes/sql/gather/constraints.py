@@ -22,7 +22,10 @@ from nodes.sql.plan import Stored
 from nodes.sql.schema import ForeignKey, Index, TableDef
 
 KEYS_AT_ONCE = 1_000
+MERGED_BYTES, MERGED_AMONG = 1_000, 200  # these keep `merged` short enough for the event loop
 NEW_CHILDREN, LOST_PARENTS, NEW_KEY = range(3)  # why a foreign key is checked
+
+_decode_keys = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
 
 class Check(msgspec.Struct, array_like=True, tag="check"):
@@ -53,7 +56,7 @@ class Check(msgspec.Struct, array_like=True, tag="check"):
         return self.constraint.detail.timing
 
     def run(self, _: object = None) -> tuple[Check, Reading] | None:
-        keys: Tuples = msgspec.msgpack.decode(self.keys, type=list[tuple[Any, ...]])
+        keys: Tuples = _decode_keys(self.keys)
         detail = self.constraint.detail
         if not isinstance(detail, ForeignKey):
             return self._check_unique(keys)
@@ -117,6 +120,19 @@ class Check(msgspec.Struct, array_like=True, tag="check"):
 
 
 Check.answer = tuple[Check, Reading] | None
+
+
+def merged(checks: list[Check], new: Check) -> list[Check]:
+    """Returns the checks with one more. A recent one of the same constraint takes its keys if both have few, so that
+    many small statements need only few reads."""
+    for at in reversed(range(len(checks))[-MERGED_AMONG:]):
+        old = checks[at]
+        if (old.constraint.id, old.reason) == (new.constraint.id, new.reason):
+            if len(old.keys) + len(new.keys) > MERGED_BYTES:
+                break
+            keys = dict.fromkeys([*_decode_keys(old.keys), *_decode_keys(new.keys)])
+            return [*checks[:at], *new.with_keys(list(keys)), *checks[at + 1 :]]
+    return [*checks, new]
 
 
 def key_in(table: TableDef, columns: tuple[int, ...], row: Row) -> tuple[Value, ...]:

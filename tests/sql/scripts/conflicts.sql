@@ -35,6 +35,19 @@ SET CONSTRAINTS c_a_b_fkey DEFERRED
 DELETE FROM p
 COMMIT -- fails
 SELECT * FROM c JOIN p USING (a, b)
+-- A check that has passed is due again if a rollback takes away the parent that it found.
+BEGIN
+SET CONSTRAINTS ALL DEFERRED
+INSERT INTO c VALUES (5, 1, 1)
+INSERT INTO c VALUES (6, 6, 6)
+INSERT INTO c VALUES (7, 1, 1)
+SAVEPOINT s
+INSERT INTO p VALUES (6, 6)
+SET CONSTRAINTS ALL IMMEDIATE
+ROLLBACK TO s
+SET CONSTRAINTS ALL IMMEDIATE -- fails
+ROLLBACK TO s
+COMMIT -- fails
 CREATE TABLE places (id INT PRIMARY KEY, place INT UNIQUE DEFERRABLE)
 INSERT INTO places SELECT g, g FROM generate_series(1, 9) g
 UPDATE places SET place = 10 - place

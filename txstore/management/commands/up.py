@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from txstore.config.home import Home, HomeError, private_files
 from txstore.machine import database, up
 from txstore.machine.steps import Steps
-from txstore.machine.supervisor import Supervisor, die_with_parent
+from txstore.machine.supervisor import Program, Supervisor, die_with_parent
 
 
 class Command(BaseCommand):
@@ -23,14 +23,15 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--with-parent", action="store_true", help="end when the process that started this ends")
+        parser.add_argument("--without-celery", action="store_true", help="run no health checks, alerts or backups")
 
-    def handle(self, *, with_parent: bool, **_: Any) -> None:
+    def handle(self, *, with_parent: bool, without_celery: bool, **_: Any) -> None:
         if with_parent:
             die_with_parent(os.getppid(), SIGTERM)
         with private_files():
-            self._up(Home.from_env())
+            self._up(Home.from_env(), with_celery=not without_celery)
 
-    def _up(self, home: Home) -> None:
+    def _up(self, home: Home, with_celery: bool) -> None:
         try:
             home.refuse_foreign()
             up.refuse_running(home)
@@ -49,9 +50,9 @@ class Command(BaseCommand):
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()
-            self._run(home, options, steps)
+            self._run(home, options, up.programs(home, options, with_celery), steps)
 
-    def _run(self, home: Home, options: up.Options, steps: Steps) -> None:
+    def _run(self, home: Home, options: up.Options, programs: list[Program], steps: Steps) -> None:
         environment = up.environment_for(home, options, os.environ)
         os.chdir(home.path)  # Celery imports from the current folder first, and the user may be anywhere
 
@@ -65,5 +66,5 @@ class Command(BaseCommand):
                 home.remember_removed()  # a node's folder may be deleted as soon as the node has exited
             return greeter.each_turn()
 
-        Supervisor(up.programs(home, options), environment, steps.say).run(each_turn)
+        Supervisor(programs, environment, steps.say).run(each_turn)
         steps.say("txstore has ended.")
