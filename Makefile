@@ -42,7 +42,7 @@ help:
 	@echo "make kill          move money while nodes are killed (N=3 rounds)"
 	@echo "make atomic-kill   run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
 	@echo "make django-tests  run Django's own transaction tests with distributed_atomic in place of atomic"
-	@echo "make django-suite  run modules of Django's own test suite on txstore.backend (MODULES=\"basic lookup\")"
+	@echo "make django-suite  run Django's own test suite on txstore.backend, or some of it (MODULES=\"basic lookup\")"
 	@echo "make decay         move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
 	@echo "make histories     run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
 	@echo "make harm          run 32 attackers for a minute, and measure what others notice (ONLY=log_ins,wounds EACH=1)"
@@ -117,7 +117,6 @@ atomic-kill: packages venv
 django-tests: packages venv
 	$(PYTHON) -m tests.e2e.atomic_django
 
-django-suite: MODULES = basic lookup
 django-suite: compiled
 	$(PYTHON) -m tests.pgwire.django_suite $(MODULES)
 

@@ -20,7 +20,8 @@ from tests.e2e.atomic_django import fetch
 from tests.e2e.cluster import ROOT
 
 LOGS = ROOT / "build" / "django-suite"
-NO_MODULES = {"gis_tests", "import_error_package", "test_runner_apps"}  # `runtests.py` leaves these out too
+# `runtests.py` leaves out the first three too. The last one tests the sources of Django's manual.
+NO_MODULES = {"gis_tests", "import_error_package", "test_runner_apps", "sphinx"}
 OPTIONS = ("--settings", "tests.pgwire.django_settings", "--parallel", "1", "--noinput", "-v2")
 BATCH = 10
 

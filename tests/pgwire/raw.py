@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from tests.pgwire.site import WAIT_S
-from txstore.pgwire.messages import cells, framed, strings
+from txstore.pgwire.wire.messages import cells, framed, strings
 
 SYNC, FLUSH = framed(b"S"), framed(b"H")
 

@@ -23,9 +23,9 @@ from tests.e2e.cluster import HOST, free_ports
 from tests.e2e.test_supervisor import eventually
 from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query, startup
 from tests.pgwire.site import PASSWORD, WAIT_S, SqlServer
-from txstore.pgwire import startup as limits
-from txstore.pgwire.messages import framed, strings
 from txstore.pgwire.server import MOST_STRANGERS
+from txstore.pgwire.wire import startup as limits
+from txstore.pgwire.wire.messages import framed, strings
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", 3_000))  # `make protocol-fuzz` sets more
 SAMPLES = [

@@ -13,7 +13,7 @@ from psycopg import pq
 
 from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
 from tests.pgwire.site import SqlServer
-from txstore.pgwire.messages import framed, strings
+from txstore.pgwire.wire.messages import framed, strings
 
 Both = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
 

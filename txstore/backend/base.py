@@ -5,32 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS
-from django.db.backends.postgresql import base, operations
+from django.db.backends.postgresql import base
 
 from txstore.backend.creation import DatabaseCreation
 from txstore.backend.features import DatabaseFeatures
 from txstore.backend.introspection import DatabaseIntrospection
 from txstore.backend.materialized import Cursor, DebugCursor
+from txstore.backend.operations import UNICODE, DatabaseOperations
 from txstore.backend.schema import DatabaseSchemaEditor
 
 DEFAULTS = {"NAME": "txstore", "HOST": "127.0.0.1", "PORT": 5433}
-UNICODE = "COLLATE pg_c_utf8"  # under the store's own collation, UPPER changes only ASCII letters
-IGNORING_CASE = ("iexact", "icontains", "istartswith", "iendswith")
-
-
-class DatabaseOperations(operations.DatabaseOperations):
-    def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
-        if internal_type in ("IPAddressField", "GenericIPAddressField"):
-            return super().lookup_cast(lookup_type, internal_type)
-        if lookup_type in IGNORING_CASE:
-            return f"UPPER(%s::text {UNICODE})"
-        return f"%s::text {UNICODE}" if lookup_type == "iregex" else super().lookup_cast(lookup_type, internal_type)
-
-    def execute_sql_flush(self, sql_list: list[str]) -> None:
-        """TRUNCATE cannot be part of a transaction."""
-        with self.connection.cursor() as cursor:
-            for sql in sql_list:
-                cursor.execute(sql)
 
 
 class DatabaseWrapper(base.DatabaseWrapper):

@@ -2,4 +2,10 @@
 
 server ── startup ── conversation ── session ── transactions ── nodes.client.aio
 accepts   logs in    reads messages  runs commands  keeps the open block
+
+| folder | what it does |
+|---|---|
+| `wire/` | frames messages, logs clients in, and converts values |
+| `statements/` | runs what concerns only the session, such as SET, cursors, COPY, LISTEN and advisory locks |
+| `store/` | runs all other statements on the nodes, and keeps the transaction block |
 """

@@ -21,7 +21,7 @@ def main() -> None:
     try:
         django.setup()
         from txstore.pgwire.server import Server  # these imports need Django's apps to be loaded
-        from txstore.pgwire.tls import Tls
+        from txstore.pgwire.wire.tls import Tls
 
         files = environment.sql_certificate(os.environ)
         uvloop.run(Server(files and Tls(*files)).serve(address, environment.sql_port(os.environ)))

@@ -12,16 +12,18 @@ from dataclasses import replace
 from functools import partial
 
 from nodes.errors import StoreError, TooLarge
-from txstore.pgwire import binary, commands, messages, own, portals, types
+from txstore.pgwire import commands, portals
 from txstore.pgwire import settings as names
-from txstore.pgwire.channel import Channel, Closed
 from txstore.pgwire.commands import DDL, READ, WRITE, Command
 from txstore.pgwire.errors import Fatal, fields_of, refusal
-from txstore.pgwire.messages import Fields
 from txstore.pgwire.portals import BINARY, Portal, Prepared, formats_for
-from txstore.pgwire.rows import Row, Rows, size_of
 from txstore.pgwire.session import Session
+from txstore.pgwire.statements import own
+from txstore.pgwire.store.rows import Row, Rows, size_of
 from txstore.pgwire.users import LONG_BYTES
+from txstore.pgwire.wire import binary, messages, types
+from txstore.pgwire.wire.channel import Channel, Closed
+from txstore.pgwire.wire.messages import Fields
 
 MOST_TOGETHER = 1_000
 MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values become

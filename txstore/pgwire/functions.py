@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from nodes.errors import BadRequest, NotSupported
 from nodes.requests import Column, Result
 from txstore.pgwire.commands import CONSTANT, OWN, Command, Words
-from txstore.pgwire.notifications import NOTIFY
-from txstore.pgwire.rows import Rows
-from txstore.pgwire.startup import DATABASE
-from txstore.pgwire.transactions import Params
+from txstore.pgwire.statements.notifications import NOTIFY
+from txstore.pgwire.store.rows import Rows
+from txstore.pgwire.store.transactions import Params
+from txstore.pgwire.wire.startup import DATABASE
 
 if TYPE_CHECKING:
     from txstore.pgwire.session import Session

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from nodes.requests import Column
-from txstore.pgwire import binary, messages, types
 from txstore.pgwire.commands import Command
 from txstore.pgwire.errors import refusal
-from txstore.pgwire.rows import CELL_BYTES, Row, Rows
+from txstore.pgwire.store.rows import CELL_BYTES, Row, Rows
+from txstore.pgwire.wire import binary, messages, types
 
 TEXT, BINARY = 0, 1
 

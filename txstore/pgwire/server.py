@@ -21,14 +21,15 @@ from nodes.client.aio import Cluster
 from nodes.errors import StoreError, Unavailable
 from txstore.accounts.attempts import caller_at
 from txstore.config.home import HomeError
-from txstore.pgwire import messages, startup, users
-from txstore.pgwire.channel import Channel, Closed
+from txstore.pgwire import users
 from txstore.pgwire.conversation import Conversation
 from txstore.pgwire.errors import Fatal
-from txstore.pgwire.listening import Hub
 from txstore.pgwire.session import Session
-from txstore.pgwire.tls import Tls
+from txstore.pgwire.statements.listening import Hub
 from txstore.pgwire.users import Account, User
+from txstore.pgwire.wire import messages, startup
+from txstore.pgwire.wire.channel import Channel, Closed
+from txstore.pgwire.wire.tls import Tls
 
 MOST_CONNECTIONS, MOST_STRANGERS = 4_000, 256
 LOG_IN_S = 10.0

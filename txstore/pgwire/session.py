@@ -8,17 +8,19 @@ from functools import partial
 from nodes.client.aio import Cluster
 from nodes.errors import NotSupported, TooManyRequests
 from nodes.requests import Column, Result
-from txstore.pgwire import advisory, commands, functions, messages, notifications, session_views, types
+from txstore.pgwire import commands, functions
 from txstore.pgwire import settings as names
-from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import DDL, Command
 from txstore.pgwire.errors import Fatal, refusal
-from txstore.pgwire.listening import Hub
 from txstore.pgwire.portals import Portal, Prepared
-from txstore.pgwire.rows import Rows, size_of_columns
 from txstore.pgwire.settings import Settings
-from txstore.pgwire.transactions import Params, Transactions
+from txstore.pgwire.statements import advisory, notifications, session_views
+from txstore.pgwire.statements.listening import Hub
+from txstore.pgwire.store.rows import Rows, size_of_columns
+from txstore.pgwire.store.transactions import Params, Transactions
 from txstore.pgwire.users import LONG_BYTES, Kept, User
+from txstore.pgwire.wire import messages, types
+from txstore.pgwire.wire.channel import Channel
 
 MOST_BYTES = 16 << 20  # of a message
 

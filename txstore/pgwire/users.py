@@ -115,6 +115,10 @@ class User:
     def reserve(self, size: int) -> None:
         """Counts memory until `release`. Raises TooManyRequests."""
         self.require_room(size)
+        self.hold(size)
+
+    def hold(self, size: int) -> None:
+        """Counts memory that cannot be refused any more, until `release`. The user's next statements are refused."""
         self.kept_bytes += size
 
     def release(self, size: int) -> None:
@@ -128,16 +132,16 @@ class User:
 
     @contextmanager
     def holding(self, size: int) -> Iterator[None]:
-        """Counts memory that cannot be refused any more. The user's next statements are refused instead."""
-        self.kept_bytes += size
+        """Holds memory during the block."""
+        self.hold(size)
         try:
             yield
         finally:
             self.release(size)
 
     def hold_for(self, holder: object, size: int) -> None:
-        """Counts memory in the same way, for as long as `holder` exists."""
-        self.kept_bytes += size
+        """Holds memory for as long as `holder` exists."""
+        self.hold(size)
         finalize(holder, self.release, size).atexit = False
 
 

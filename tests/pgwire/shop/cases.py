@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from django.contrib.auth.models import Group, User
+from django.core.management.color import no_style
 from django.db import IntegrityError, ProgrammingError, connection, migrations, transaction
 from django.db.migrations.state import ProjectState
 from django.db.models import F, Sum
@@ -43,6 +44,20 @@ class Commits(TransactionTestCase):
     def test_a_foreign_key_is_checked_at_the_commit(self) -> None:
         with pytest.raises(IntegrityError):
             Line.objects.create(order_id=7, number=1, price=1)
+
+    def test_flush_empties_the_tables_that_refer_to_its_own_without_a_schema_change(self) -> None:
+        rows("CREATE TABLE gifts (id INT PRIMARY KEY, paid_by BIGINT REFERENCES shop_order ON DELETE RESTRICT)")
+        self.addCleanup(rows, "DROP TABLE gifts")
+        order = Order.objects.create(email="bob@example.com")
+        Line.objects.create(order=order, number=1, price=1)
+        rows(f"INSERT INTO gifts VALUES (1, {order.pk})")
+        tables = rows("SELECT * FROM txstore_tables ORDER BY name")
+        with pytest.raises(IntegrityError):
+            connection.ops.execute_sql_flush(connection.ops.sql_flush(no_style(), ["shop_order", "shop_line"]))
+        assert Line.objects.exists()
+        connection.ops.execute_sql_flush(connection.ops.sql_flush(no_style(), ["shop_order"], allow_cascade=True))
+        assert (Order.objects.count(), Line.objects.count(), rows("TABLE gifts")) == (0, 0, [])
+        assert rows("SELECT * FROM txstore_tables ORDER BY name") == tables
 
     def test_the_lines_of_an_order_are_on_one_shard(self) -> None:
         order = Order.objects.create(email="bob@example.com")

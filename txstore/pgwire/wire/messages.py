@@ -9,8 +9,8 @@ import struct
 from collections.abc import Sequence
 
 from nodes.requests import Column
-from txstore.pgwire import types
 from txstore.pgwire.errors import refusal
+from txstore.pgwire.wire import types
 
 Cells = Sequence[bytes | None]
 

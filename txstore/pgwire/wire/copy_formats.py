@@ -13,9 +13,9 @@ from itertools import islice
 from typing import AnyStr
 
 from nodes.errors import BadRequest
-from txstore.pgwire import binary, messages
 from txstore.pgwire.errors import refusal
-from txstore.pgwire.rows import Row
+from txstore.pgwire.store.rows import Row
+from txstore.pgwire.wire import binary, messages
 
 MALFORMED = "22P04"
 MOST_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split

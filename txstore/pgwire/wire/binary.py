@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from nodes.errors import NotSupported
-from txstore.pgwire import messages, types
 from txstore.pgwire.errors import refusal
-from txstore.pgwire.messages import Fields
+from txstore.pgwire.wire import messages, types
+from txstore.pgwire.wire.messages import Fields
 
 MALFORMED = "22P03"
 

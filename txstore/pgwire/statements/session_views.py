@@ -14,9 +14,9 @@ import msgspec
 from nodes.errors import TooLarge
 from nodes.tokens import tokens_of
 from txstore.pgwire.commands import READ, Command
-from txstore.pgwire.notifications import NAME_BYTES
 from txstore.pgwire.portals import Portal, Prepared
-from txstore.pgwire.transactions import Params
+from txstore.pgwire.statements.notifications import NAME_BYTES
+from txstore.pgwire.store.transactions import Params
 from txstore.pgwire.users import Kept
 
 MOST_CHARACTERS, SHOWN_CHARACTERS = 400_000, 1_000  # of all rows, and of one statement

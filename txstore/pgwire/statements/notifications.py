@@ -13,17 +13,18 @@ import msgspec
 
 from nodes.errors import BadRequest, StoreError, TooLarge
 from nodes.requests import Column, Result
-from txstore.pgwire import listening, messages
 from txstore.pgwire import settings as names
-from txstore.pgwire.blocks import Order
-from txstore.pgwire.channel import Channel
 from txstore.pgwire.commands import OWN, Command, first_call, split
 from txstore.pgwire.errors import Fatal, refusal
-from txstore.pgwire.listening import ENTRY_BYTES, Hub, Message
-from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
-from txstore.pgwire.transactions import Params, Transactions
+from txstore.pgwire.statements import listening
+from txstore.pgwire.statements.listening import ENTRY_BYTES, Hub, Message
+from txstore.pgwire.store.blocks import Order
+from txstore.pgwire.store.rows import Rows
+from txstore.pgwire.store.transactions import Params, Transactions
 from txstore.pgwire.users import LONG_BYTES, MOST_KEPT_BYTES, User
+from txstore.pgwire.wire import messages
+from txstore.pgwire.wire.channel import Channel
 
 LISTEN, UNLISTEN, NOTIFY = "LISTEN", "UNLISTEN", "NOTIFY"
 NAME_BYTES, PAYLOAD_BYTES = 63, 7_999  # as in PostgreSQL
@@ -139,7 +140,8 @@ class Notifications:
                     await self._has_heard.wait()
 
     def end_block(self) -> None:
-        self.user.kept_bytes, self._order_bytes = self.user.kept_bytes - self._order_bytes, 0
+        self.user.release(self._order_bytes)
+        self._order_bytes = 0
 
     async def _channels_after(self, orders: list[Order]) -> dict[str, int]:
         found, now = dict(self._since), 0
@@ -168,7 +170,8 @@ class Notifications:
             self._hub.add(channel, self, since[channel])
         for channel in self._since.keys() - since.keys():
             self._hub.remove(channel, self)
-        self.user.kept_bytes += 4 * ENTRY_BYTES * (len(since) - len(self._since))
+        self.user.release(4 * ENTRY_BYTES * len(self._since))
+        self.user.hold(4 * ENTRY_BYTES * len(since))
         self._since = since
 
     # -- delivery
@@ -185,7 +188,7 @@ class Notifications:
         self._has_heard.set()
         self._queue += wanted
         self._queued_bytes += size
-        self.user.kept_bytes += size
+        self.user.hold(size)
         self._send_queued()
         if self._queue and (self._queued_bytes > MOST_QUEUED_BYTES or self.user.kept_bytes > MOST_KEPT_BYTES):
             words = "too many notifications are unread, or this user's other sessions have used up its memory"
@@ -197,7 +200,8 @@ class Notifications:
 
     def _take_queued(self) -> list[Message]:
         queue, self._queue = self._queue, []
-        self.user.kept_bytes, self._queued_bytes = self.user.kept_bytes - self._queued_bytes, 0
+        self.user.release(self._queued_bytes)
+        self._queued_bytes = 0
         return queue
 
     def end(self, error: Fatal) -> None:

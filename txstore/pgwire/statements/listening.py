@@ -22,9 +22,9 @@ from nodes.client.feeds import HEARTBEAT_S, RETRY_S
 from nodes.errors import StoreError, Unavailable
 from nodes.feed import Changes
 from nodes.requests import Request, Statement
-from txstore.pgwire import messages
 from txstore.pgwire.errors import Fatal
 from txstore.pgwire.users import CHECK_EVERY_S, User
+from txstore.pgwire.wire import messages
 
 TABLE = "txstore_notifications"
 SLOTS = 16_384  # two sessions that share a slot may conflict, but only if they commit at the same moment

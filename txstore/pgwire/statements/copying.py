@@ -10,13 +10,14 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.errors import NotSupported, StoreError, TooLarge
-from txstore.pgwire import commands, messages, types
+from txstore.pgwire import commands
 from txstore.pgwire.commands import DDL, OWN, Command, Words
-from txstore.pgwire.copy_formats import MALFORMED, Format, Options, format_for
 from txstore.pgwire.errors import Fatal, refusal
-from txstore.pgwire.rows import CELL_BYTES, Row, size_of
 from txstore.pgwire.session import Session
-from txstore.pgwire.transactions import Transactions
+from txstore.pgwire.store.rows import CELL_BYTES, Row, size_of
+from txstore.pgwire.store.transactions import Transactions
+from txstore.pgwire.wire import messages, types
+from txstore.pgwire.wire.copy_formats import MALFORMED, Format, Options, format_for
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
 MOST_NAME_CHARACTERS = 200

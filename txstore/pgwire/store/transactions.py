@@ -20,15 +20,15 @@ from functools import partial
 from nodes.client.aio import Cluster, Transaction
 from nodes.errors import BadRequest, Forbidden, StoreError, TooLarge
 from nodes.requests import Reply, Request, Result, Statement
-from txstore.pgwire import fetching
 from txstore.pgwire import settings as names
-from txstore.pgwire.advisory import Locks
-from txstore.pgwire.blocks import Block, Savepoint
 from txstore.pgwire.commands import DDL, READ, WRITE, Command, split
 from txstore.pgwire.errors import refusal
-from txstore.pgwire.interrupts import Interrupts
-from txstore.pgwire.rows import Rows
 from txstore.pgwire.settings import Settings
+from txstore.pgwire.statements.advisory import Locks
+from txstore.pgwire.store import fetching
+from txstore.pgwire.store.blocks import Block, Savepoint
+from txstore.pgwire.store.interrupts import Interrupts
+from txstore.pgwire.store.rows import Rows
 from txstore.pgwire.users import User
 
 MOST_SAVEPOINTS = 1_000

@@ -6,14 +6,16 @@ from collections.abc import Awaitable, Callable
 
 from nodes.errors import NotSupported
 from nodes.requests import Column
-from txstore.pgwire import commands, copying, types
+from txstore.pgwire import commands
 from txstore.pgwire import settings as names
 from txstore.pgwire.commands import CONSTANT, DDL, ENDS, OWN, Command, Words
 from txstore.pgwire.errors import refusal
-from txstore.pgwire.notifications import NAME_BYTES, NOTIFY, UNLISTEN
 from txstore.pgwire.portals import Portal, Prepared
-from txstore.pgwire.rows import Rows
 from txstore.pgwire.session import Session
+from txstore.pgwire.statements import copying
+from txstore.pgwire.statements.notifications import NAME_BYTES, NOTIFY, UNLISTEN
+from txstore.pgwire.store.rows import Rows
+from txstore.pgwire.wire import types
 
 MOST_FETCHED_ROWS = 2**31
 

@@ -10,12 +10,13 @@ from typing import NamedTuple
 
 from txstore.accounts import scram
 from txstore.accounts.attempts import Attempt, Limit, caller_at
-from txstore.pgwire import messages, users
-from txstore.pgwire.channel import Channel
+from txstore.pgwire import users
 from txstore.pgwire.errors import Fatal
-from txstore.pgwire.messages import Fields
-from txstore.pgwire.tls import Tls
 from txstore.pgwire.users import Account
+from txstore.pgwire.wire import messages
+from txstore.pgwire.wire.channel import Channel
+from txstore.pgwire.wire.messages import Fields
+from txstore.pgwire.wire.tls import Tls
 
 DATABASE = "txstore"
 MOST_BYTES = 10_000  # of a message before the log-in

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nodes.errors import NotSupported, ResultsLost, StoreError, TooLarge
 from nodes.requests import PAGE_ROWS, SHARD_ENDS, Page, Reply, Result, Statement
 from txstore.pgwire.commands import READ, WRITE, Command
-from txstore.pgwire.rows import NextPage, Rows
+from txstore.pgwire.store.rows import NextPage, Rows
 
 _TABLES = re.compile(r"\b(from|table)\b", re.I)
 

@@ -1,0 +1,1 @@
+"""Runs what the nodes cannot: the commands and views that concern a session."""

@@ -1,0 +1,1 @@
+"""Frames messages, logs clients in, and converts values between PostgreSQL's formats."""
