@@ -101,7 +101,8 @@ class Store(Protocol):
         """Returns the group's members as of the last commit, or None if they have not changed since the founding."""
 
     def check_applied(self) -> None:
-        """Raises ReplicaStopped unless the file is at the applied slot. A commit checks that too."""
+        """Raises ReplicaStopped unless the file is at the applied slot. A commit checks that too. This may also
+        raise StoreBlocked."""
 
     def begin(self) -> None: ...
     def commit(self) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from nodes.constants import Constants
+from nodes.core.engine import Store
 from nodes.core.entry import Entry
 from nodes.core.work import Then, Work
 from nodes.errors import ErrorInfo
@@ -25,6 +26,10 @@ class Host(Protocol):
 
     @property
     def constants(self) -> Constants: ...
+
+    @property
+    def store(self) -> Store:
+        """Returns the replica's current store. When a copy replaces that, a new machine replaces the old one."""
 
     @property
     def now(self) -> int: ...

@@ -167,4 +167,4 @@ def test_django_migrates_inspects_and_dumps(server: SqlServer) -> None:
 
 
 def test_djangos_tests_get_a_cluster_of_their_own() -> None:
-    assert "Ran 10 tests" in manage("test", "tests.pgwire.shop.cases", SHOP_PORT="1", SHOP_PASSWORD="")
+    assert "Ran 11 tests" in manage("test", "tests.pgwire.shop.cases", SHOP_PORT="1", SHOP_PASSWORD="")

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
+from django.db import DatabaseError
 from django.db.backends.postgresql import operations
 
 UNICODE = "COLLATE pg_c_utf8"  # under the store's own collation, UPPER changes only ASCII letters
 IGNORING_CASE = ("iexact", "icontains", "istartswith", "iendswith")
 
+_DELETE = "DELETE FROM"
 _FOREIGN_KEYS = """SELECT parent.relname, child.relname FROM pg_constraint
     JOIN pg_class AS parent ON parent.oid = confrelid JOIN pg_class AS child ON child.oid = conrelid
 WHERE pg_table_is_visible(parent.oid) AND pg_table_is_visible(child.oid) ORDER BY 1, 2"""
@@ -34,7 +37,7 @@ class DatabaseOperations(operations.DatabaseOperations):
         if reset_sequences or not tables:
             return super().sql_flush(style, tables, reset_sequences=reset_sequences, allow_cascade=allow_cascade)
         emptied = [each for each in self._children_first(tables) if allow_cascade or each in tables]
-        return [f"{style.SQL_KEYWORD('DELETE FROM')} {style.SQL_FIELD(self.quote_name(each))};" for each in emptied]
+        return [f"{style.SQL_KEYWORD(_DELETE)} {style.SQL_FIELD(self.quote_name(each))};" for each in emptied]
 
     def _children_first(self, tables: Sequence[str]) -> list[str]:
         """Returns the tables and all that refer to them. Except in cycles, each comes after those that refer to it."""
@@ -55,9 +58,12 @@ class DatabaseOperations(operations.DatabaseOperations):
         return list(found)
 
     def execute_sql_flush(self, sql_list: list[str]) -> None:
-        if all(sql.startswith("DELETE") for sql in sql_list):
-            super().execute_sql_flush(sql_list)
-            return
+        """Truncates after all if DELETE fails, as it does for very wide rows or a cycle of immediate foreign keys."""
+        if all(sql.startswith(_DELETE) for sql in sql_list):
+            with suppress(DatabaseError):
+                super().execute_sql_flush(sql_list)
+                return
+            sql_list = [f"TRUNCATE {', '.join(sql.removeprefix(_DELETE).removesuffix(';') for sql in sql_list)}"]
         with self.connection.cursor() as cursor:  # a schema change cannot be part of a transaction
             for sql in sql_list:
                 cursor.execute(sql)

@@ -89,15 +89,27 @@ class Reader:
             working[1]()
 
     def _answer(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
+        if rows is not None and message.slot and not self._is_file_current():
+            self.refuse(message, BEHIND)
+            return
         answer: SnapshotRows | SnapshotRefused
         if rows is not None:
-            if message.slot:  # a follower may have written nothing since its file fell back to an older state
-                self.state.engine.check_applied()
             answer = SnapshotRows(message.number, self.host.group, rows)
         else:
             assert error is not None, "an answer needs rows or an error"
             answer = SnapshotRefused(message.number, self.host.group, FAILED, error=error.info)
         self.host.send(message.gateway, GATEWAY, answer)
+
+    def _is_file_current(self) -> bool:
+        """Raises ReplicaStopped if the file has fallen back to an older state, which a follower would otherwise notice
+        only when it writes. Returns False if the file cannot be checked."""
+        if self.host.store is not self.state.engine:  # a copy has replaced it while a helper was reading
+            return False
+        try:
+            self.state.engine.check_applied()
+        except StoreBlocked:
+            return False
+        return True
 
     def refuse(self, message: SnapshotRead, cause: int, version: int = 0) -> None:
         refusal = SnapshotRefused(message.number, self.host.group, cause, leader=self.host.leader, version=version)

@@ -43,7 +43,7 @@ class FakeHost:
         self.jobs: list[Callable[[], None]] = []
         self.works: list[Callable[[], None]] = []
         self.is_slow = False
-        self.engine: Any = None
+        self.store: Any = None
         self.noted: list[tuple[str, bytes, Any]] = []
 
     def propose(self, data: bytes) -> bool:
@@ -80,7 +80,7 @@ class FakeHost:
         def run() -> None:
             if not given_up:
                 try:
-                    found = work.run(self.engine)
+                    found = work.run(self.store)
                 except StoreError as error:
                     then(None, error)
                 else:
@@ -184,7 +184,7 @@ class ShardReplica(Replica):
     ) -> None:
         self.engine = engine or opened(SqliteEngine(None), (1, 100), (2, 200))
         host = FakeHost("s1", node)
-        host.engine = self.engine
+        host.store = self.engine
         super().__init__(Shard(self.engine, host), host, decode_shard_entry, self.engine.applied)
         for entry in [entry for entry in log if entry.slot > self.engine.applied]:
             self.append(entry.data)

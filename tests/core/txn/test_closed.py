@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-import msgspec
+from unittest.mock import Mock
 
+import apsw
+import msgspec
+import pytest
+
+from nodes.core.engine import StoreBlocked
 from nodes.core.txn.entries import CommitTxn, MoveMarks, encode
 from nodes.core.txn.messages import (
     BEHIND,
@@ -193,3 +198,18 @@ def test_a_read_whose_history_is_pruned_while_it_waits_for_a_helper_is_refused()
     (refusal,) = follower.host.said(SnapshotRefused)
     assert refusal.error is not None
     assert refusal.error.code == "snapshot_too_old"
+
+
+@pytest.mark.parametrize("mishap", ["replaced", "blocked"])
+def test_a_follower_refuses_rows_from_a_file_that_it_cannot_check(mishap: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = prepared(floor=80)
+    follower = follower_of(leader, leader.slot)
+    follower.host.is_slow = True
+    assert read(follower, 80, leader.slot, msgspec.structs.replace(select(1), point=False)) == []
+    store = follower.host.store
+    if mishap == "replaced":
+        follower.host.store = Mock(read=store.read)  # the helper has its own connection to the old file
+    error = apsw.CursorClosedError() if mishap == "replaced" else StoreBlocked("no descriptor is left")
+    monkeypatch.setattr(store, "check_applied", Mock(side_effect=error))
+    follower.host.run_works()
+    assert causes(follower) == [BEHIND]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import Group, User
 from django.core.management.color import no_style
-from django.db import IntegrityError, ProgrammingError, connection, migrations, transaction
+from django.db import IntegrityError, NotSupportedError, ProgrammingError, connection, migrations, transaction
 from django.db.migrations.state import ProjectState
 from django.db.models import F, Sum
 from django.test import TestCase, TransactionTestCase
@@ -52,12 +52,21 @@ class Commits(TransactionTestCase):
         Line.objects.create(order=order, number=1, price=1)
         rows(f"INSERT INTO gifts VALUES (1, {order.pk})")
         tables = rows("SELECT * FROM txstore_tables ORDER BY name")
-        with pytest.raises(IntegrityError):
+        with pytest.raises(NotSupportedError, match="cannot truncate a table referenced in a foreign key"):
             connection.ops.execute_sql_flush(connection.ops.sql_flush(no_style(), ["shop_order", "shop_line"]))
         assert Line.objects.exists()
         connection.ops.execute_sql_flush(connection.ops.sql_flush(no_style(), ["shop_order"], allow_cascade=True))
         assert (Order.objects.count(), Line.objects.count(), rows("TABLE gifts")) == (0, 0, [])
         assert rows("SELECT * FROM txstore_tables ORDER BY name") == tables
+
+    def test_flush_empties_tables_that_refer_to_each_other(self) -> None:
+        rows("CREATE TABLE hens (id INT PRIMARY KEY, egg INT); CREATE TABLE eggs (id INT PRIMARY KEY, hen INT)")
+        self.addCleanup(rows, "DROP TABLE hens, eggs")
+        rows("INSERT INTO hens VALUES (1, 1); INSERT INTO eggs VALUES (1, 1)")
+        rows("ALTER TABLE hens ADD FOREIGN KEY (egg) REFERENCES eggs")
+        rows("ALTER TABLE eggs ADD FOREIGN KEY (hen) REFERENCES hens")
+        connection.ops.execute_sql_flush(connection.ops.sql_flush(no_style(), ["hens", "eggs"]))
+        assert rows("TABLE hens UNION TABLE eggs") == []
 
     def test_the_lines_of_an_order_are_on_one_shard(self) -> None:
         order = Order.objects.create(email="bob@example.com")

@@ -3,7 +3,7 @@
 The layouts are those of PostgreSQL's `send` and `recv` functions. psycopg has such converters, but they trust their
 input, and their Python values lose months and infinities.
 
-*Left out*: geometric types, bit strings, multiranges, records, and the types of full-text search.
+*Left out*: geometric types, bit strings, records, and the types of full-text search.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ _ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*+"|[^{},"]++', re.S)
 _ESCAPED = re.compile(r"\\(.)", re.S)
 _EMPTY, _HAS_LOWER, _HAS_UPPER, _NO_LOWER, _NO_UPPER = 1, 2, 4, 8, 16  # the flags of a range
 _RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
+_MULTIRANGES = {4451: 3904, 4532: 3906, 4533: 3908, 4534: 3910, 4535: 3912, 4536: 3926}
+_RANGE = re.compile(r"[\[(][^\])]*+.")
 _MOST_DIMENSIONS, _MOST_ZEROS = 6, 100
 
 
@@ -164,6 +166,18 @@ def _unpack_range(element: Codec, data: bytes) -> str:
     return f"{'[' if flags & _HAS_LOWER else '('}{','.join(bounds)}{']' if flags & _HAS_UPPER else ')'}"
 
 
+def _pack_multirange(element: Codec, text: str) -> bytes:
+    ranges = [element.pack(each[0]) for each in _RANGE.finditer(text)]
+    return len(ranges).to_bytes(4, "big") + messages.cells(ranges)
+
+
+def _unpack_multirange(element: Codec, data: bytes) -> str:
+    fields = Fields(data, MALFORMED)
+    ranges = [element.unpack(fields.cell() or b"") for _ in range(fields.integer())]
+    fields.end()
+    return "{" + ",".join(ranges) + "}"
+
+
 def _pack_array(oid: int, element: Codec, text: str) -> bytes:
     start, values, depth = text.index("{"), list[bytes | None](), 0
     counts = [0] * (_MOST_DIMENSIONS + 2)  # of the lists or values that begin at each depth
@@ -232,6 +246,9 @@ def _codec(oid: int) -> Codec:
     if oid in _RANGES:
         element = _codec(_RANGES[oid])
         return Codec(partial(_pack_range, element), partial(_unpack_range, element))
+    if oid in _MULTIRANGES:
+        element = _codec(_MULTIRANGES[oid])
+        return Codec(partial(_pack_multirange, element), partial(_unpack_multirange, element))
     if oid in types.ELEMENTS:
         arguments = types.ELEMENTS[oid], _codec(types.ELEMENTS[oid])
         return Codec(partial(_pack_array, *arguments), partial(_unpack_array, *arguments))

@@ -1,0 +1,47 @@
+"""A long transaction keeps only the deferred checks that are still due, so its statements do not get slower.
+
+tests/sql/scripts/conflicts.sql compares the outcomes of such checks with PostgreSQL's.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from itertools import count
+from typing import Any
+
+from nodes.errors import StoreError
+from nodes.requests import Statement
+from nodes.wire.protocol import BACK_TO, RUN, SAVE, Within
+from tests.sim.shop.model import SCHEMA
+from tests.sim.simulation import Simulation
+from tests.sim.timeline import MS
+
+
+def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() -> None:
+    simulation, numbers = Simulation(7, "calm"), count(1)
+    with closing(simulation.cluster):
+        simulation._until_committed([("schema", [sql]) for sql in SCHEMA])
+        driver = simulation.cluster.drivers()[0]
+        sessions, told = driver.gateway.sessions, list[Any]()
+
+        def answer() -> Any:
+            driver.wake()
+            while not told:
+                simulation.cluster.run(2 * MS)
+            assert not isinstance(told[0], StoreError), told[0]
+            return told.pop()
+
+        def checks_after(verb: int, *texts: str) -> int:
+            statements = [Statement(sql) for sql in texts]
+            sessions.within(Within(0, begun.id, verb, next(numbers), statements, name="s"), told.append)
+            answer()
+            (transaction,) = sessions.open.values()
+            return len(transaction._steps.deferred)
+
+        sessions.begin(0, b"", told.append)
+        begun = answer()
+        assert checks_after(SAVE) == 0
+        assert checks_after(RUN, *[f"INSERT INTO notes VALUES ({n}, {n})" for n in range(10)]) == 1
+        assert checks_after(BACK_TO) == 0
+        assert checks_after(RUN, "INSERT INTO notes VALUES (1, 1)", "INSERT INTO orders VALUES (1)") == 1
+        assert checks_after(RUN, "SET CONSTRAINTS ALL IMMEDIATE") == 0
