@@ -29,7 +29,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromiu
 
 .PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
 	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \
-	packages protocol-fuzz large-dump
+	packages protocol-fuzz large-dump psycopg-suite
 
 help:
 	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
@@ -43,6 +43,7 @@ help:
 	@echo "make atomic-kill   run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
 	@echo "make django-tests  run Django's own transaction tests with distributed_atomic in place of atomic"
 	@echo "make django-suite  run Django's own test suite on txstore.backend, or some of it (MODULES=\"basic lookup\")"
+	@echo "make psycopg-suite run psycopg's own test suite against the SQL server (SOURCE=its checkout)"
 	@echo "make decay         move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
 	@echo "make histories     run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
 	@echo "make harm          run 32 attackers for a minute, and measure what others notice (ONLY=log_ins,wounds EACH=1)"
@@ -88,7 +89,8 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 test: packages venv
 ifeq ($(strip $(ARGS)),)
 	@$(MAKE) --no-print-directory --jobs=2 check compiled
-	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile $(addprefix --ignore=,$(TIDY) $(ALONE) $(CORES)); most=$$?; \
+	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder \
+		$(addprefix --ignore=,$(TIDY) $(ALONE) $(CORES)); most=$$?; \
 	log=$$(mktemp); nice -n 19 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
 	$(PYTHON) -m pytest $(ALONE); alone=$$?; \
 	echo "beside them, $(CORES):"; wait $$cores; cores=$$?; cat $$log; rm $$log; exit $$((most | alone | cores))
@@ -119,6 +121,9 @@ django-tests: packages venv
 
 django-suite: compiled
 	$(PYTHON) -m tests.pgwire.django_suite $(MODULES)
+
+psycopg-suite: venv
+	$(PYTHON) -m tests.pgwire.psycopg_suite $(SOURCE)
 
 decay: MINUTES = 10
 decay: packages venv

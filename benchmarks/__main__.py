@@ -1,6 +1,6 @@
 """Compares cross-shard transfers with psycopg's two-phase commit over two PostgreSQL servers.
 
-It uses both the Python client and REST, and also measures idle cost and startup time.
+It uses the Python client, REST and the SQL server, and also measures idle cost and startup time.
 
 In each round, every subject starts in a new directory, is loaded, and is measured with each number of clients. Subjects
 with a bar then run side by side with their peer (`pairs.py`), each with its best number of clients. The command prints
@@ -27,6 +27,7 @@ from benchmarks import (
     atomic,
     clients,
     contended,
+    drivers,
     facts,
     footprint,
     loading,
@@ -77,6 +78,10 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
     report.ATOMIC_PEER: (lambda directory, _: atomic.Peer(directory), (1, *ONE_WIDTH)),
     "reads-3": (lambda directory, _: queries.Reads(directory), (1, 16, 64)),
     report.READ_PEER: (lambda directory, _: queries.PeerReads(directory), (1, 2, 16)),
+    "sql-transfers": (lambda directory, _: drivers.Sql(directory, drivers.TRANSFERS), ONE_WIDTH),
+    "standby-transfers": (lambda directory, _: drivers.Replicated(directory, drivers.TRANSFERS), ONE_WIDTH),
+    "sql-reads": (lambda directory, _: drivers.Sql(directory, drivers.READS), ONE_WIDTH),
+    "standby-reads": (lambda directory, _: drivers.Replicated(directory, drivers.READS), ONE_WIDTH),
 }
 # These measurements return named figures instead of a rate.
 FIGURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
@@ -84,6 +89,7 @@ FIGURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "queries": queries.measure,
     "up": footprint.measure,
     "loading": loading.measure,
+    "connections": drivers.measure,
 }
 NAMES = [*SUBJECTS, *FIGURES]
 # The key says whether the subject's nodes are compiled. Peers have None.

@@ -6,6 +6,7 @@ in the order of their ids to avoid deadlocks, and retries at once after a confli
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -61,13 +62,11 @@ class Serializable:
 class Transfers:
     """One client runs one transfer after another, and retries each until it commits."""
 
-    def __init__(self, dsn: str, rng: Random) -> None:
-        self.connection = psycopg.connect(dsn)
-        self.connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
-        self.rng, self.most_attempts = rng, 0
+    def __init__(self, connection: psycopg.Connection[Any], draw: Callable[[], tuple[int, int]]) -> None:
+        self.connection, self.draw, self.most_attempts = connection, draw, 0
 
     def transfer(self) -> None:
-        source, target = draw_hot(self.rng)
+        source, target = self.draw()
         attempts = 1
         while not self._moved(source, target):
             attempts += 1
@@ -90,4 +89,9 @@ class Transfers:
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
-    return [Transfers(arguments["dsn"], Random(f"{process}-{client}")) for client in range(clients)]
+    def client(rng: Random) -> Transfers:
+        connection = psycopg.connect(arguments["dsn"])
+        connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+        return Transfers(connection, lambda: draw_hot(rng))
+
+    return [client(Random(f"{process}-{number}")) for number in range(clients)]

@@ -21,6 +21,8 @@ from typing import Any
 
 import psycopg
 
+from tests.e2e.test_supervisor import eventually
+
 BINARIES = Path(os.environ.get("TXSTORE_POSTGRES_BIN", "/usr/lib/postgresql/15/bin"))
 SERVERS = 2
 SETTINGS = {
@@ -78,14 +80,18 @@ class Server:
         self.directory.mkdir(parents=True)
         if os.geteuid() == 0:
             shutil.chown(self.directory, "postgres", "postgres")
-        options = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C"]
-        command = [str(BINARIES / "initdb"), "-D", str(self.directory / "data"), *options]
+        program, *options = self._creation()
+        command = [str(BINARIES / program), "-D", str(self.directory / "data"), *options]
         ended = subprocess.run(as_postgres(command), capture_output=True, text=True, cwd=self.directory)
         if ended.returncode != 0:
-            raise RuntimeError(f"initdb ended with {ended.returncode}: {ended.stderr[-2000:]}")
+            raise RuntimeError(f"{program} ended with {ended.returncode}: {ended.stderr[-2000:]}")
         lines = "".join(f"{name} = {value}\n" for name, value in {**SETTINGS, "port": str(self.port)}.items())
         with (self.directory / "data" / "postgresql.conf").open("a") as file:
             file.write(lines)
+
+    def _creation(self) -> list[str]:
+        """Returns the program that makes the data directory, and its options."""
+        return ["initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C"]
 
     def _wait_ready(self, timeout: float) -> None:
         deadline = time.monotonic() + timeout
@@ -117,6 +123,25 @@ class Server:
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
+
+
+class Standby(Server):
+    """Replicates `primary`, whose commits then wait until this server has synced them too."""
+
+    def __init__(self, directory: Path, primary: Server) -> None:
+        super().__init__(directory)
+        self._primary = primary
+
+    def start(self) -> None:
+        super().start()
+        with psycopg.connect(self._primary.dsn, autocommit=True) as connection:
+            connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+            connection.execute("SELECT pg_reload_conf()")
+        synchronous = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
+        eventually(lambda: _ask(self._primary, synchronous), 30)
+
+    def _creation(self) -> list[str]:
+        return ["pg_basebackup", "--dbname", self._primary.dsn, "--write-recovery-conf", "--checkpoint=fast"]
 
 
 class Servers:

@@ -39,6 +39,8 @@ FASTER = (
     Faster("contended-3", HOT_PEER, 0.2),
     Faster("atomic-3", ATOMIC_PEER, 0.5),
     Faster("reads-3", READ_PEER, 0.5),
+    Faster("sql-transfers", "standby-transfers", 0.6),
+    Faster("sql-reads", "standby-reads", 0.6),
 )
 AT_MOST = (
     AtMost("nodes", "first_s", 5.0, "s", "all groups are led, at the first start"),
@@ -51,6 +53,7 @@ AT_MOST = (
     AtMost("up", "ready_s", 12.0, "s", "make up on an installed home, until /readyz is 200"),
     AtMost("loading", "load_s", 5.0, "s", "loading a CSV file, with three replicas"),
     AtMost("loading", "revenue_s", 2.0, "s", "revenue per day over four such files"),
+    AtMost("connections", "idle_kb", 100.0, "kB", "an idle connection to the SQL server"),
 )
 PEERS = {each.subject: each.peer for each in FASTER} | {each.peer: each.peer for each in FASTER}
 PEERS |= {"interactive-1": "txstore-1"}  # this has no bar; it shows the cost of round trips
@@ -126,7 +129,7 @@ def _verdict(subject: str, figure: str, words: str, value: float, bar: float, me
 
 def table(points: list[dict[str, Any]], rates: Rates) -> str:
     """Formats one line per subject and number of clients."""
-    lines = [f"{'subject':14} {'clients':>7} {'median /s':>10} {'x peer':>7} {'p50 ms':>8} {'p99 ms':>8}  rounds"]
+    lines = [f"{'subject':18} {'clients':>7} {'median /s':>10} {'x peer':>7} {'p50 ms':>8} {'p99 ms':>8}  rounds"]
     for subject, by_clients in rates.items():
         peer = best(rates.get(PEERS.get(subject, ""), {0: 0.0}))[1]
         for clients, rate in sorted(by_clients.items()):
@@ -135,7 +138,7 @@ def table(points: list[dict[str, Any]], rates: Rates) -> str:
             ratio = f"{rate / peer:.2f}" if peer else "-"
             rounds = " ".join(f"{point['per_second']:.0f}" for point in same)
             lines.append(
-                f"{subject:14} {clients:>7} {rate:>10.1f} {ratio:>7} {middle['p50_ms']:>8.2f} {middle['p99_ms']:>8.2f}"
+                f"{subject:18} {clients:>7} {rate:>10.1f} {ratio:>7} {middle['p50_ms']:>8.2f} {middle['p99_ms']:>8.2f}"
                 f"  {rounds}"
             )
     return "\n".join(lines)

@@ -43,13 +43,17 @@ def account_shard(account: int) -> int:
     return shard_of_slot(shard_slot(("INT",), (account,)), SHARDS)
 
 
-def draw_transfer(rows: int, rng: Random) -> Request:
-    """Returns a random transfer between accounts on two shards."""
+def draw_accounts(rows: int, rng: Random) -> tuple[int, int]:
+    """Returns (source, target) on two shards."""
     source = rng.randint(1, rows)
     home = account_shard(source)
     while account_shard(target := rng.randint(1, rows)) == home:
         pass
-    return transfer(source, target)
+    return source, target
+
+
+def draw_transfer(rows: int, rng: Random) -> Request:
+    return transfer(*draw_accounts(rows, rng))
 
 
 def transfer(source: int, target: int) -> Request:

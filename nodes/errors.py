@@ -41,6 +41,7 @@ PASSING = (
 )  # fmt: skip
 """These errors mean a full or unwritable disk, or a lack of descriptors or memory. The same call succeeds once the
 cause is fixed, so the process can keep running."""
+UNDEFINED_TABLE = "42P01"  # a sqlstate
 TIME_UP = "timed_out"  # the cause of a conflict in which a transaction waited for a lock until near its deadline
 
 
@@ -94,9 +95,10 @@ class StoreError(Exception):
 
     @staticmethod
     def of(info: ErrorInfo) -> StoreError:
-        """Rebuilds the error that `info` describes. An unknown code gives a plain StoreError."""
+        """Rebuilds the error that `info` describes. An unknown code gives a plain StoreError. The error gets a copy,
+        because those who handle it add their own transaction and statement."""
         error = _CLASS_OF_CODE.get(info.code, StoreError)(info.message)
-        error.info = info
+        error.info = msgspec.structs.replace(info)
         return error
 
 
@@ -157,6 +159,14 @@ class LockLost(StoreError):
     not happen. The release of such a lock raises this with the outcome HAPPENED, because its block has run."""
 
     status, code, sqlstate = 409, "lock_lost", "55000"
+
+    @classmethod
+    def if_missed(cls, error: StoreError, lock: str) -> StoreError:
+        """Takes the error of a statement that expects a lease of this lock. Returns LockLost if it found none."""
+        if not isinstance(error, ExpectationFailed) and error.info.sqlstate != UNDEFINED_TABLE:
+            return error
+        words = f"the lease of the lock {lock!r} has expired or was released, so nothing happened"
+        return cls(f"{words}: take the lock again, and read your data again")
 
 
 class SnapshotTooOld(StoreError):

@@ -22,7 +22,6 @@ VALUES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
 
 MOST_DEPTH = 100  # of lists and dicts in a value
 IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
-CONDITION = "condition"
 MOST_STALENESS_MS = 3_600_000
 PAGE_ROWS, MOST_PAGE_ROWS = 5_000, 50_000
 
@@ -54,6 +53,23 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
 
 
 SHARD_ENDS = b"\0"
+FIRST_TYPE_ID = 1 << 30
+
+
+class TimeSettings(msgspec.Struct, array_like=True, frozen=True):
+    """Holds the TimeZone (zones.py), DateStyle and IntervalStyle of an SQL session, as PostgreSQL shows them. An empty
+    one stands for UTC, for "ISO, MDY", or for "postgres"."""
+
+    zone: str = ""
+    date_style: str = ""
+    interval_style: str = ""
+
+    @property
+    def shows_iso_dates(self) -> bool:
+        return self.date_style[:3] in ("", "ISO")
+
+
+DEFAULT_TIMES = TimeSettings()
 
 
 class Statement(msgspec.Struct, array_like=True):
@@ -67,7 +83,7 @@ class Statement(msgspec.Struct, array_like=True):
 
     Four fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
     If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
-    system catalogs name every object with its schema. `zone` is the session's time zone (zones.py), or "" for UTC.
+    system catalogs name every object with its schema. `times` says how it reads and shows times.
     """
 
     sql: str
@@ -81,12 +97,12 @@ class Statement(msgspec.Struct, array_like=True):
     is_described: bool = False
     is_qualified: bool = False
     gets_time: bool = False
-    zone: str = ""
+    times: TimeSettings = DEFAULT_TIMES
 
 
 class Request(msgspec.Struct, array_like=True):
-    """Describes a one-shot transaction. Its `conditions` run last, under locks, and have no results. The error of one
-    has its index as the detail CONDITION."""
+    """Describes a one-shot transaction. Its `conditions` run last, under locks, and have no results. Each expects a
+    lease of the lock that its first parameter names, and fails with LockLost."""
 
     statements: list[Statement]
     timeout_ms: int = 10_000
@@ -107,17 +123,23 @@ class Begun(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
-    """Describes a result column. `type` is an SQL type, named as in docs/sql.md."""
+    """Describes a result column. `type` is an SQL type, named as in docs/sql.md. An enum, a composite type or
+    a domain, and an array of one, also have PostgreSQL's `type_id`, which is at least FIRST_TYPE_ID. `modifier` is
+    PostgreSQL's code for a length or a precision."""
 
     name: str
     type: str
+    type_id: int = 0
+    modifier: int = -1
 
 
 class Description(msgspec.Struct, array_like=True, frozen=True):
-    """Lists the types of a statement's `parameters`. If it `reads_catalogs`, it uses only PostgreSQL's own tables."""
+    """Lists the types of a statement's `parameters`. If it `reads_catalogs`, it uses only PostgreSQL's own tables.
+    `type_ids` maps the positions of parameters to their `type_id` (see `Column`), if they have one."""
 
     parameters: list[str]
     reads_catalogs: bool
+    type_ids: dict[int, int] = {}
 
 
 class Result(msgspec.Struct, array_like=True):

@@ -16,7 +16,7 @@ import nodes
 from nodes.mirror.analysis import analyse
 from nodes.mirror.definitions import PlanChange
 from nodes.mirror.work import process, with_mirror
-from nodes.requests import Params
+from nodes.requests import DEFAULT_TIMES, Params
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound
 from nodes.sql.ddl.planner import Request, SchemaChange
@@ -85,7 +85,7 @@ class Schema:
 
     def plan(self, sql: str, style: int = NUMBERED) -> Plan:
         """Raises a StoreError."""
-        return with_mirror(self.engine, 0, lambda mirror: analyse(mirror, (sql, style, False, "")))
+        return with_mirror(self.engine, 0, lambda mirror: analyse(mirror, (sql, style, False, DEFAULT_TIMES)))
 
     def bind(self, sql: str, params: Params | None = None, number: int = 0) -> Bound:
         return Binder(self.plan(sql, style_of(params or []))).bind(number, params or [], self.shards)

@@ -11,10 +11,12 @@ from typing import Any
 
 
 class Receiver:
-    """Answers with each of `statuses` in turn, then with 204. `got` holds each body with its content type."""
+    """Answers with each of `statuses` in turn, then with 204. Only the bodies that have the fields of `about` use up
+    `statuses`. `got` holds each body with its content type."""
 
     def __init__(self) -> None:
         self.statuses: list[int] = []
+        self.about: dict[str, str] = {}
         self.got: list[dict[str, Any]] = []
         receiver = self
 
@@ -22,7 +24,8 @@ class Receiver:
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 receiver.got.append(body | {"type": self.headers["Content-Type"]})
-                self.send_response(receiver.statuses.pop(0) if receiver.statuses else 204)
+                is_meant = receiver.statuses and receiver.about.items() <= body.items()
+                self.send_response(receiver.statuses.pop(0) if is_meant else 204)
                 self.send_header("Location", "/elsewhere")
                 self.send_header("Content-Length", "0")
                 self.end_headers()

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
+from tests.e2e.test_up import ports
 from txstore.config import environment
 from txstore.config.home import PROJECT, Home
 
@@ -106,7 +107,7 @@ def test_an_address_that_cannot_be_posted_to_is_refused(url):
 )
 def test_up_exits_with_2_and_one_message_and_changes_nothing(home, wrong):
     command = [sys.executable, str(PROJECT / "manage.py"), "up"]
-    variables = {**os.environ, "TXSTORE_HOME": str(home.path), "TXSTORE_WEB_PORT": "18999", **wrong}
+    variables = {**os.environ, "TXSTORE_HOME": str(home.path), **ports(), **wrong}
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60, check=False)
     assert ended.returncode == 2, ended.stderr
     assert "Traceback" not in ended.stderr

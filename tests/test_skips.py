@@ -34,12 +34,13 @@ def test_fails():
 def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch):
     """Returns a function that runs one test file in a separate project with this project's hooks."""
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
 
     def run_file(source: str, listed: str = "") -> pytest.RunResult:
         pytester.makeconftest(inspect.getsource(skips))
         pytester.path.joinpath("skips.toml").write_text(f"[skips]\n{listed}")
         pytester.makepyfile(test_it=source)
-        return pytester.runpytest_subprocess("-p", "no:django", "-p", "no:randomly")
+        return pytester.runpytest_subprocess()
 
     return run_file
 

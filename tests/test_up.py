@@ -13,6 +13,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from django.core.management import CommandError, call_command
 
+from tests.e2e.test_up import ports
 from txstore.config.home import Home, HomeError, Shape
 from txstore.machine import up
 from txstore.machine.steps import Steps
@@ -163,7 +164,7 @@ def test_a_taken_port_is_named(home, monkeypatch):
         port = taken.getsockname()[1]
         for name in ("TXSTORE_WEB_PORT", "TXSTORE_SQL_PORT", "TXSTORE_NODE_PORT"):
             with pytest.raises(HomeError, match=f"{port} .*is taken .*{name}"):
-                up.refuse_ports(up.options_from({name: str(port)}, home))
+                up.refuse_ports(up.options_from({**ports(), name: str(port)}, home))
 
 
 def test_a_port_that_is_configured_twice_is_named(home):

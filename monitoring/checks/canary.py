@@ -17,14 +17,14 @@ from typing import Any
 from monitoring.checks.rules import Trial
 from monitoring.checks.verdicts import FAIL, OK
 from nodes.client import Cluster
-from nodes.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
+from nodes.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
 from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement
 from nodes.workload import CANARY_TABLE, MAKE_CANARY
 
 TABLE = CANARY_TABLE
 ROWS = 8
 BUDGET_S, STEP_S = 8.0, 3.0
-NO_TABLE, TABLE_EXISTS = "42P01", "42P07"
+TABLE_EXISTS = "42P07"
 
 FILL = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"({id}, 0)" for id in range(1, ROWS + 1))
 MOVE = f"UPDATE {TABLE} SET turns = turns + $1 WHERE id = $2"
@@ -45,7 +45,7 @@ class Canary:
         try:
             return self._try_once()
         except StoreError as error:
-            if not (isinstance(error, ExpectationFailed) or error.info.sqlstate == NO_TABLE):
+            if not (isinstance(error, ExpectationFailed) or error.info.sqlstate == UNDEFINED_TABLE):
                 raise
             self._create_table()
             return self._try_once()

@@ -25,7 +25,7 @@ from nodes.client.bulk.calls import BulkCalls
 from nodes.client.exchange import Answer
 from nodes.client.feeds import FeedCalls
 from nodes.client.locks.calls import LockCalls
-from nodes.client.locks.table import Fence, fenced
+from nodes.client.locks.table import Fence, conditions_of
 from nodes.client.pool import Limits, Pool
 from nodes.client.questions import Question, ask, ask_fate
 from nodes.client.session import Interactive, retried
@@ -113,10 +113,9 @@ class Calls(BulkCalls, FeedCalls, LockCalls):
         """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its fate stays unknown. With
         `in_order`, it goes to the first address that answers, instead of the best gateway. With a `fence`, which is a
         lock or the id of its lease, it raises LockLost unless that lock is held."""
-        if fence in ("", ()):
-            return await Submission(self._asker, request, in_order).run()
-        with fenced(fence) as conditions:
-            return await self.submit(msgspec.structs.replace(request, conditions=conditions), in_order)
+        if fence not in ("", ()):
+            request = msgspec.structs.replace(request, conditions=conditions_of(fence))
+        return await Submission(self._asker, request, in_order).run()
 
     async def execute(
         self,

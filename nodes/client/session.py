@@ -17,7 +17,7 @@ from typing import Self, TypeVar
 
 from nodes.client.asker import Asker
 from nodes.client.conversation import Conversation
-from nodes.client.locks.table import Fence, fenced
+from nodes.client.locks.table import Fence, conditions_of
 from nodes.client.questions import ask, committed_at
 from nodes.client.statements import Params, Rows, Steps, listed, statement
 from nodes.client.submission import may_retry, reserve_of
@@ -116,9 +116,8 @@ class Interactive:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
         conversation, deadline = self._open(), Deadline(self._asker.surroundings, self._left())
         try:
-            with fenced(self.fence) as checks:
-                done = await conversation.ask(COMMIT, Done, deadline.earlier(reserve_of(deadline.left())), checks)
-            self.reply = done.reply
+            until = deadline.earlier(reserve_of(deadline.left()))
+            self.reply = (await conversation.ask(COMMIT, Done, until, conditions_of(self.fence))).reply
         except StoreError as error:
             is_open = conversation.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
             if not is_open:

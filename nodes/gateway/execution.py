@@ -10,7 +10,7 @@ import msgspec
 
 from nodes.core.txn.evaluated import MAX_BYTES
 from nodes.core.txn.session import OVER
-from nodes.errors import StoreError, TooLarge
+from nodes.errors import LockLost, StoreError, TooLarge
 from nodes.gateway import explain
 from nodes.gateway.access import Access, Steps
 from nodes.gateway.gathering import Gathering
@@ -19,7 +19,7 @@ from nodes.gateway.refusals import table_changed
 from nodes.gateway.services import Services
 from nodes.gateway.shard_reads import IndexUseless, ShardReads
 from nodes.gateway.statements import StalePlan, parts_of
-from nodes.requests import CONDITION, Result, Results, Statement
+from nodes.requests import Result, Results, Statement
 from nodes.sql.bound import Bound
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -117,8 +117,9 @@ class Execution:
             if conditions:
                 await self.in_steps(conditions, now_us, lambda bounds: None)
         except StoreError as error:
-            error.info.statement, error.info.detail = -1, {**error.info.detail, CONDITION: error.info.statement}
-            raise
+            failed = conditions[min(error.info.statement, len(conditions) - 1)]  # the error may be about none of them
+            error.info.statement = -1
+            raise LockLost.if_missed(error, str(next(iter(failed.params), ""))) from None
 
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[Bound]) -> bool:

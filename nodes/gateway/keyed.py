@@ -25,7 +25,7 @@ from nodes.errors import (
     TransactionAborted,
 )
 from nodes.gateway.ownership import key_of
-from nodes.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply, Request, Result, Results
+from nodes.requests import ABORTED, COMMITTED, DEFAULT_TIMES, EXPIRED, Fate, Reply, Request, Result, Results
 
 KEPT_BYTES = 32 << 10  # a larger result is not kept, so a repeat gets the commit without its rows
 
@@ -66,8 +66,8 @@ def keyed(request: Request, user: int) -> Keyed | None:
     except ValueError as error:
         raise BadRequest(f"{error}; nothing happened") from error
     statements = [(each.sql, each.params, each.expect_rows) for each in request.statements if not each.of_program]
-    zones = [each.zone for each in request.statements if each.zone]  # without any, a digest is as in older versions
-    content = _encoder.encode((statements, request.read_only, *zones))
+    times = [each.times for each in request.statements if each.times != DEFAULT_TIMES]  # older versions have none
+    content = _encoder.encode((statements, request.read_only, *times))
     return Keyed(request.key.lower(), key, hashlib.blake2b(content, digest_size=16).digest())
 
 

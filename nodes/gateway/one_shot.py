@@ -25,6 +25,7 @@ from nodes.core.txn.attempt import Aborted, Attempt, Committed, Taken, Unknown, 
 from nodes.core.txn.messages import ENDED, FAILED, STALE, TOO_LATE, WOUNDED, KeyBinding, KeyKnown, KeyRecord, Refused
 from nodes.errors import (
     DID_NOT_HAPPEN,
+    UNDEFINED_TABLE,
     BadRequest,
     NotSupported,
     OutcomeUnknown,
@@ -59,7 +60,6 @@ if TYPE_CHECKING:
     from nodes.gateway.gateway import Gateway
 
 KEYED_SHARE = 0.8  # an attempt with a key gets this share of the time left, so that the key's home can still be asked
-UNDEFINED_TABLE = "42P01"
 DATE_TICKS = 10  # an error waits this long at most for the age that it carries
 End = Committed | Aborted | Taken | Unknown | Unsent
 
@@ -103,6 +103,9 @@ class OneShot:
             return reply if isinstance(reply, Reply) else self._repeat(reply)
         if self._keyed is not None:
             return self._repeat(await self._find_earlier(self._keyed, failure))
+        if isinstance(failure, SnapshotTooOld) and self.request.max_staleness_ms:  # a fresh snapshot will do as well
+            self.request, self._as_of = replace_fields(self.request, max_staleness_ms=0, read_only=True), None
+            return await self.run()
         if self._as_of is not None and not failure.info.retryable:
             return await self._read_dropped_tables(self._as_of, failure)
         raise failure

@@ -15,8 +15,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from msgspec.structs import replace
-
 from nodes.core.txn import ages
 from nodes.core.txn.attempt import Aborted, Attempt, Committed
 from nodes.core.txn.messages import FAILED, STALE
@@ -103,9 +101,7 @@ class Sequences:
         if isinstance(end, int) and spare:
             self._cached[sequence.id] = sequence.version, end - spare * increment, spare
         for count, _, future in asked:
-            future.resolve(
-                end - taken * increment if isinstance(end, int) else end and StoreError.of(replace(end.info))
-            )
+            future.resolve(end - taken * increment if isinstance(end, int) else end and StoreError.of(end.info))
             taken -= count
         self._serve(sequence)
 

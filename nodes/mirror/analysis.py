@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
-from nodes.mirror.filling import in_zone
+from nodes.mirror.connection import Result
+from nodes.mirror.filling import setting_times
 from nodes.mirror.mirror import Mirror
-from nodes.requests import Column
+from nodes.requests import DEFAULT_TIMES, Column
 from nodes.sql import text, tree
 from nodes.sql.fast.expressions import Untranslatable
 from nodes.sql.fast.statements import KINDS, RELATION, plan_fast
@@ -19,6 +20,7 @@ from nodes.sql.plan import Gathered, Plan, Search
 from nodes.sql.prepare import Key
 from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, TYPE, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
+from nodes.sql.types import is_built_in
 
 TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and this much more for each character
 
@@ -27,16 +29,17 @@ _SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin",
 _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
+_WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # so begin the types' names
 _TODAY = re.compile(r"'\W*(now|today|tomorrow|yesterday)\b", re.I)  # PostgreSQL reads the clock for such a literal
 
 
 def analyse(mirror: Mirror, key: Key) -> Plan:
     """Returns the plan for the mirror's catalog. Raises PostgreSQL's error, or NotSupported."""
-    sql, style, in_pages, mirror.zone = key
+    sql, style, in_pages, mirror.times = key
     try:
         return _analyse(mirror, sql, style, in_pages)
     finally:
-        mirror.zone = ""
+        mirror.times = DEFAULT_TIMES
 
 
 def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
@@ -50,7 +53,7 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
         plan, query = _describe(mirror, given.sql)
     plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not _TODAY.search(sql)
     table = _plan_fast(mirror, plan, query)
-    if (in_pages and plan.kind in ("update", "delete")) or _shows_stored_offsets(plan):
+    if (in_pages and plan.kind in ("update", "delete")) or _shows_stored_offsets(plan) or _is_styled(mirror, plan):
         plan.fast = None
     if plan.fast is None or (in_pages and not plan.changed) or _may_use_index(mirror, plan, table):
         _plan_gathered(mirror, plan, given.sql, loaded, in_pages and not given.is_explained)
@@ -64,7 +67,21 @@ def _shows_stored_offsets(plan: Plan) -> bool:
     It cannot skip locked rows, so such a statement shows the same times in UTC."""
     if isinstance(plan.fast, Search) and plan.fast.skips_locked:
         return False
-    return bool(plan.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
+    return bool(plan.times.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
+
+
+def _is_styled(mirror: Mirror, plan: Plan) -> bool:
+    """Only PostgreSQL can show a result in another DateStyle or IntervalStyle. Raises NotSupported for SKIP LOCKED."""
+    styled = () if plan.times.shows_iso_dates else _WITH_DATES
+    styled += ("INTERVAL",) if plan.times.interval_style else ()
+    for column in plan.columns if styled else ():
+        may_hold_any = not is_built_in(column.type) and not (column.type_id and mirror.is_enum(str(column.type_id)))
+        if may_hold_any or column.type.startswith(styled):
+            if isinstance(plan.fast, Search) and plan.fast.skips_locked:
+                words = f'SKIP LOCKED with the column "{column.name}" in this DateStyle or IntervalStyle'
+                raise NotSupported(f"{words}: leave the column out, or RESET these settings")
+            return True
+    return False
 
 
 @contextmanager
@@ -80,7 +97,7 @@ def positioned(given: text.Text) -> Iterator[None]:
 
 def _describe(mirror: Mirror, sql: str) -> tuple[Plan, Node]:
     connection = mirror.connection
-    connection.send(_PRINTING.format(in_zone(mirror.zone), "", "rewritten"))
+    connection.send(_PRINTING.format(setting_times(mirror.times), "", "rewritten"))
     try:
         described = connection.describe(sql)
         printed = connection.trees[-1]
@@ -91,10 +108,19 @@ def _describe(mirror: Mirror, sql: str) -> tuple[Plan, Node]:
     queries = tree.parse(printed) or []
     if len(queries) != 1 or queries[0]["commandType"] not in KINDS:
         raise NotSupported("SELECT INTO: create the table, and then use INSERT … SELECT")
-    parameters = [mirror.type(str(described.param_type(at))) for at in range(described.nparams)]
-    names = [(described.fname(at) or b"").decode() for at in range(described.nfields)]
-    columns = tuple([Column(name, mirror.type(str(described.ftype(at)))) for at, name in enumerate(names)])
-    return Plan(KINDS[queries[0]["commandType"]], "", parameters, columns=columns, zone=mirror.zone), queries[0]
+    return _typed(mirror, KINDS[queries[0]["commandType"]], described), queries[0]
+
+
+def _typed(mirror: Mirror, kind: str, described: Result) -> Plan:
+    """Returns a plan that has only the types of the parameters and the columns."""
+    parameters = [mirror.result_type(str(described.param_type(at))) for at in range(described.nparams)]
+    columns = [
+        Column((described.fname(at) or b"").decode(), *mirror.result_type(str(described.ftype(at))), described.fmod(at))
+        for at in range(described.nfields)
+    ]
+    type_ids = {at: id for at, (_, id) in enumerate(parameters) if id}
+    names = [name for name, _ in parameters]
+    return Plan(kind, "", names, columns=tuple(columns), times=mirror.times, type_ids=type_ids)
 
 
 def _plan_fast(mirror: Mirror, plan: Plan, query: Node) -> TableDef | None:
@@ -120,13 +146,13 @@ def _may_use_index(mirror: Mirror, plan: Plan, table: TableDef | None) -> bool:
 
 def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
     connection = mirror.connection
-    connection.send(_PRINTING.format(in_zone(mirror.zone), _PLAIN_PLAN, "plan"))
+    connection.send(_PRINTING.format(setting_times(mirror.times), _PLAIN_PLAN, "plan"))
     try:
         connection.run(_EXPLAIN + sql)
         statement = tree.parse(connection.trees[-1])
     finally:
         mirror.roll_back({})
-    planner = Planner(Gathered(sql, plan.parameters, zone=plan.zone), mirror.entries, mirror.entry_of, mirror)
+    planner = Planner(Gathered(sql, plan.parameters, times=plan.times), mirror.entries, mirror.entry_of, mirror)
     planner.read(statement, loaded, in_pages)
     gathered = planner.plan
     if plan.fast is not None and gathered.stream is None and not uses_index(gathered):

@@ -73,16 +73,16 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         clock = filling.clock(self.request.now_us)
         connection.run(f"BEGIN; DISCARD SEQUENCES; CALL txstore_distrust(); {script}; {clock}", [data])
         for number, sql in enumerate(self.request.statements):
-            run_ddl(mirror, number, sql, self.request.zone)
+            run_ddl(mirror, number, sql, self.request.times)
         connection.run("CALL txstore_validate()")
         if over.names is not None:
             settings = [f"SELECT {setting(*each)}" for each in zip(over.sequences, self.counters, strict=True)]
             table = over.source if over.copies else over.target
             added = [column.older_value for column in table.columns[len(over.source.columns) :]]
             script, data = filling.filling(table, [row + added for row in stored], over.target.sql_name, over.names)
-            zone = filling.in_zone(self.request.zone) if over.copies else ""  # the defaults of new columns may need it
-            connection.run("; ".join(["CALL txstore_disarm()", *settings, zone, script]), [data])
-        filling.back_to_utc(connection, self.request.zone, [over.target])
+            times = filling.setting_times(self.request.times) if over.copies else ""  # for the defaults of new columns
+            connection.run("; ".join(["CALL txstore_disarm()", *settings, times, script]), [data])
+        filling.reset_times(connection, self.request.times, [over.target])
 
     def _refuse_older_sequences(self, mirror: Mirror) -> None:
         """The mirror does not know which values an existing sequence has given out."""

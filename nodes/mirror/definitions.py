@@ -11,9 +11,10 @@ from nodes.core.engine import Evaluator
 from nodes.errors import BadRequest, StoreError
 from nodes.mirror.analysis import positioned
 from nodes.mirror.connection import string
-from nodes.mirror.filling import back_to_utc, clock, in_zone
+from nodes.mirror.filling import clock, reset_times, setting_times
 from nodes.mirror.mirror import Mirror, Objects
 from nodes.mirror.work import with_mirror
+from nodes.requests import DEFAULT_TIMES, TimeSettings
 from nodes.sql import text
 from nodes.sql.catalog import Entries, closure
 from nodes.sql.ddl.comparison import Trial
@@ -60,7 +61,7 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
         mirror.connection.run(f"BEGIN; {clock(self.request.now_us)}; {started}")  # so that a RESTART shows
         before, shard_by = _describe(mirror, known, ids), dict[str, tuple[str, ...]]()
         for number, sql in enumerate(self.request.statements):
-            given = run_ddl(mirror, number, sql, self.request.zone)
+            given = run_ddl(mirror, number, sql, self.request.times)
             earlier, objects = objects, mirror.read_objects()
             if given.listed is not None:
                 shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
@@ -88,14 +89,14 @@ def _affected(entries: Entries, truncates: bool, entry: TableDef) -> list[TableD
     return [each for each in found if not each.builder and each.kind != SCHEMA]
 
 
-def run_ddl(mirror: Mirror, number: int, sql: str, zone: str) -> text.Text:
+def run_ddl(mirror: Mirror, number: int, sql: str, times: TimeSettings) -> text.Text:
     try:
         given = text.read(sql, text.NUMBERED)
-        if zone:
-            mirror.connection.send(in_zone(zone))
+        if times != DEFAULT_TIMES:
+            mirror.connection.send(setting_times(times))
         with positioned(given):
             mirror.connection.execute(given.sql)
-        back_to_utc(mirror.connection, zone)
+        reset_times(mirror.connection, times)
     except StoreError as error:
         error.info.statement = number
         raise

@@ -130,7 +130,7 @@ class _Evaluation:
             for at, each in enumerate(self._written):
                 connection.run(f"CALL txstore_divert({string(each.table.sql_name)}, 'txstore_new{at}')")
             connection.execute(self._plan.sql, self._params(), MAX_BYTES)
-            filling.back_to_utc(connection, self._plan.zone)
+            filling.reset_times(connection, self._plan.times)
             for at, each in enumerate(self._written):
                 table = msgspec.structs.replace(each.table, sql_name=f"txstore_new{at}")
                 (result,) = connection.run(f"{filling.selection(table, each.indexes)} LIMIT {MOST_CHANGED_ROWS}")
@@ -155,7 +155,7 @@ class _Evaluation:
         returned, count = connection.execute(sql, self._params(), MAX_BYTES)
         found = self._result(returned, count)
         if self._written:
-            filling.back_to_utc(connection, self._plan.zone, [each.table for each in self._written])
+            filling.reset_times(connection, self._plan.times, [each.table for each in self._written])
             changed = self._changes(before)
             found.concerned = changes.concerned(work.asker, self._plan, changed)
             found.checks = changes.checks(work.asker, self._plan, changed)
@@ -172,7 +172,7 @@ class _Evaluation:
         calls += [setting(sequence, value) for (sequence, _), value in zip(plan.sequences, work.counters, strict=True)]
         script += [filling.clock(work.call.values[-1]), *(f"SELECT {call}" for call in calls)]
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
-        script += [filling.in_zone(plan.zone)]
+        script += [filling.setting_times(plan.times)]
         return self._mirror.connection.run("; ".join(script), [data for _, data in fills])
 
     def _result(self, returned: Cells, count: int) -> Evaluated:
@@ -196,8 +196,8 @@ class _Evaluation:
 
     def _changes(self, before: list[Result]) -> Changes:
         connection = self._mirror.connection
-        sizes = " + ".join(
-            f"(SELECT coalesce(sum(octet_length(t::text)), 0) FROM {each.table.sql_name} AS t)"
+        sizes = " + ".join(  # a bare `t` would mean a column of that name
+            f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {each.table.sql_name} AS t)"
             for each in self._written
         )
         limit = MOST_CHANGED_ROWS + max(map(len, self._rows))

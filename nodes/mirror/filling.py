@@ -8,7 +8,7 @@ from typing import NamedTuple
 from nodes.errors import ConstraintViolation
 from nodes.mirror.connection import Connection, Result, string
 from nodes.mirror.mirror import FIRST_USER_ID
-from nodes.requests import Value
+from nodes.requests import DEFAULT_TIMES, TimeSettings, Value
 from nodes.sql import types
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
@@ -46,23 +46,26 @@ def clock(now_us: int) -> str:
     return f"SET LOCAL txstore.now = '{moments.moment_to_text(now_us)}'"
 
 
-def in_zone(zone: str) -> str:
-    """Returns the statement that sets the time zone, or "" if that stays UTC. Raises BadRequest."""
-    if zone:
-        rules_of(zone)
-    return zone and f"SET LOCAL TimeZone = {string(zone)}"
+def setting_times(times: TimeSettings) -> str:
+    """Returns the statements that apply a session's settings, or "" if it has the default ones. Raises BadRequest."""
+    if times.zone:
+        rules_of(times.zone)
+    values = {"TimeZone": times.zone, "DateStyle": times.date_style, "IntervalStyle": times.interval_style}
+    return "; ".join([f"SET LOCAL {name} = {string(value)}" for name, value in values.items() if value])
 
 
-def back_to_utc(connection: Connection, zone: str, tables: Iterable[TableDef] = ()) -> None:
-    """Undoes `in_zone`. Rows are always filled in under UTC, so the rows of `tables` must pass their checks there."""
-    if not zone:
+def reset_times(connection: Connection, times: TimeSettings, tables: Iterable[TableDef] = ()) -> None:
+    """Undoes `setting_times`. Rows are always filled in under the default settings, so the rows of `tables` must pass
+    their checks there."""
+    if times == DEFAULT_TIMES:
         return
-    connection.run("SET LOCAL TimeZone = 'UTC'")
+    connection.run(setting_times(TimeSettings("UTC", "ISO, MDY", "postgres")))
     for table in tables:
         for name, condition in connection.rows(_CHECKS.format(string(table.sql_name))):
             if connection.rows(f"SET LOCAL txstore.now = ''; SELECT 1 FROM {table.sql_name} WHERE NOT ({condition})"):
                 words = f'a row of relation "{table.name}" violates check constraint "{name}" in the time zone UTC'
-                raise ConstraintViolation(f"{words}: name the zone in the constraint", sqlstate="23514")
+                advice = "name the zone in the constraint, and do not rely on DateStyle or IntervalStyle"
+                raise ConstraintViolation(f"{words}: {advice}", sqlstate="23514")
 
 
 def filling(

@@ -18,11 +18,12 @@ from typing import NamedTuple
 import xxhash
 
 from nodes.mirror.connection import Connection, string
+from nodes.requests import DEFAULT_TIMES, FIRST_TYPE_ID
 from nodes.sql import types
 from nodes.sql.catalog import Entries, closure
 from nodes.sql.ddl.described import name_in_catalog
 from nodes.sql.prepare import KEPT
-from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TableDef
+from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TYPE, TableDef
 
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 LOADED_AT_ONCE = 100  # a transaction of PostgreSQL can lock only so many tables
@@ -69,7 +70,7 @@ class Mirror:
         self._upkeep = upkeep
         self._is_cleaning = False
         self.entries = Entries()
-        self.zone = ""  # of the statement that is being analysed
+        self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self._held = {name: Held(*json.loads(held)) for name, held in connection.rows("TABLE txstore_held")}
         self._objects: Objects | None = None
         self._names: dict[tuple[str, str], str] = {}
@@ -80,8 +81,9 @@ class Mirror:
 
     # -- following the catalog
 
-    def follow(self, entries: Entries) -> None:
-        """Drops what differs from `entries`, which must not change until the next call."""
+    def follow(self, entries: Entries) -> bool:
+        """Drops what differs from `entries`, which must not change until the next call. Returns whether this mirror can
+        go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows it."""
         self.entries = entries
         stale = {name for name, held in self._held.items() if held.digest != _digest(entries.table(name))}
         names = sorted(self._dropped_with(stale), key=lambda name: self._held[name].kind == SEQUENCE) if stale else []
@@ -96,6 +98,7 @@ class Mirror:
             self._commit([f"DELETE FROM txstore_held WHERE name IN ({_list(names)})"])
         for name in names:
             del self._dead_rows[self._held.pop(name).sql_name]
+        return not any(each.kind in (TYPE, DOMAIN) for each in drops)
 
     def _dropped_with(self, stale: set[str]) -> set[str]:
         """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
@@ -153,7 +156,7 @@ class Mirror:
         rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
         disarm = ["CALL txstore_disarm()"] if has_checks else []
-        self._commit([*(each.script for each in entries), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
+        self._commit([*map(_script, entries), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
         self._held |= held
 
     def _commit(self, statements: list[str]) -> None:
@@ -220,12 +223,15 @@ class Mirror:
 
     def type(self, id: str) -> str:
         """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
+        return self.result_type(id)[0]
+
+    def result_type(self, id: str) -> tuple[str, int]:
+        """Returns the `type` and the `type_id` of a `Column`."""
         if int(id) in types.NATIVE:
-            return types.NATIVE[int(id)]
-        found = self._name(_TYPE, id)
-        base, is_array, name = found.split(" ", 2)
+            return types.NATIVE[int(id)], 0
+        own, base, is_array, name = self._name(_TYPE, id).split(" ", 3)
         name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
-        return f"{name}[]" if is_array == "t" else name
+        return f"{name}[]" if is_array == "t" else name, int(own) if int(own) >= FIRST_TYPE_ID else 0
 
     def is_enum(self, id: str) -> bool:
         return self._name("SELECT typtype FROM pg_type WHERE oid = ", id) == "e"
@@ -236,14 +242,21 @@ class Mirror:
         return self._names[query, id]
 
 
-_TYPE = """SELECT concat_ws(' ', e::oid, e <> t.oid, format_type(e, NULL)) FROM pg_type AS given
+_TYPE = """SELECT concat_ws(' ', t.oid, e::oid, e <> t.oid, format_type(e, NULL)) FROM pg_type AS given
     JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
     WHERE given.oid = """
 
 
+def _script(entry: TableDef) -> str:
+    """Clients remember the ids of types, so every mirror gives a type and its array the same two."""
+    if entry.kind not in (TYPE, DOMAIN):
+        return entry.script
+    return f"{entry.script}; CALL txstore_renumber({string(entry.sql_name)}, {FIRST_TYPE_ID + 2 * entry.id})"
+
+
 def _digest(entry: TableDef | None) -> str:
-    return "none" if entry is None else xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{entry.script}".encode())
+    return "none" if entry is None else xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{_script(entry)}".encode())
 
 
 def _list(names: list[str]) -> str:

@@ -64,6 +64,25 @@ CREATE PROCEDURE pg_catalog.txstore_distrust() SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS
     $$ UPDATE pg_constraint SET convalidated = false WHERE contype = 'f' AND oid >= 16384 $$;
 
+-- Gives a new enum, composite type or domain the object id `id`, and its array the next one. Nothing uses them yet.
+CREATE PROCEDURE pg_catalog.txstore_renumber(target regtype, id int8) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE types oid := 'pg_type'::regclass; here oid := (SELECT oid FROM pg_database WHERE datname = current_database());
+    was oid; becomes oid; BEGIN
+    FOR was, becomes IN VALUES (target::oid, id), ((SELECT typarray FROM pg_type WHERE oid = target), id + 1) LOOP
+        UPDATE pg_type SET oid = becomes WHERE oid = was;
+        UPDATE pg_enum SET enumtypid = becomes WHERE enumtypid = was;
+        UPDATE pg_constraint SET contypid = becomes WHERE contypid = was;
+        UPDATE pg_description SET objoid = becomes WHERE (classoid, objoid) = (types, was);
+        UPDATE pg_depend SET objid = becomes WHERE (classid, objid) = (types, was);
+        UPDATE pg_depend SET refobjid = becomes WHERE (refclassid, refobjid) = (types, was);
+        UPDATE pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, types, was);
+    END LOOP;
+    UPDATE pg_type SET typarray = id + 1 WHERE oid = id::oid;
+    UPDATE pg_type SET typelem = id WHERE oid = (id + 1)::oid;
+    UPDATE pg_class SET reltype = id WHERE oid = (SELECT typrelid FROM pg_type WHERE oid = id::oid);
+END $$;
+
 -- Checks the rows against the constraints that were added as NOT VALID. txstore checks foreign keys itself.
 CREATE PROCEDURE pg_catalog.txstore_validate() LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
     FOR each IN SELECT conrelid::regclass, conname FROM pg_constraint
@@ -181,7 +200,7 @@ IF kind = 'table' THEN RETURN (
         'needs', txstore_needs(id),
         'refused', CASE WHEN relhassubclass OR relispartition OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id)
             THEN 'inheritance' WHEN relrowsecurity THEN 'row security' WHEN reloftype <> 0 THEN 'a typed table'
-            WHEN relpersistence <> 'p' THEN 'a temporary or unlogged table'
+            WHEN relpersistence = 't' THEN 'a temporary table' WHEN relpersistence = 'u' THEN 'SET UNLOGGED'
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
             ELSE '' END,
         'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', conbin,
@@ -250,7 +269,7 @@ ELSIF kind IN ('type', 'domain') THEN RETURN (
             SELECT string_agg(each ->> 'sql', ', ') FROM json_array_elements(txstore_columns(typrelid)) AS each))
         ELSE concat_ws(' ', 'CREATE DOMAIN', id::regtype, format_type(typbasetype, typtypmod),
             CASE WHEN typcollation NOT IN (0, 100) THEN 'COLLATE ' || typcollation::regcollation END,
-            'DEFAULT (' || typdefault || ')', (
+            'DEFAULT (' || pg_get_expr(typdefaultbin, 0) || ')', (
             SELECT string_agg(format('CONSTRAINT %I %s', conname, pg_get_constraintdef(oid)), ' ' ORDER BY conname)
             FROM pg_constraint WHERE contypid = id)) END
         || txstore_comment('TYPE ' || id::regtype, obj_description(id, 'pg_type')))

@@ -85,7 +85,10 @@ class _Process:
             self.followed = None
             with self.upkeep():
                 self._read(version, _tables(evaluator, past))
-                mirror.follow(self.entries)
+                can_go_on = mirror.follow(self.entries)
+            if not can_go_on:
+                self.disconnect()
+                return self.mirror_for(evaluator, past)
             self.followed = evaluator, version, past
         mirror.connection.trees.clear()
         return mirror

@@ -298,7 +298,7 @@ class Binder:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.checked = -1  # the catalog version for which the plan was last found valid
-        self.arguments = Arguments(plan.parameters, plan.names, plan.zone)
+        self.arguments = Arguments(plan.parameters, plan.names, plan.times.zone)
         self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
         self._merge = Merge(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
         self.fast: SearchBinder | InsertBinder | None = None
@@ -321,7 +321,7 @@ class Binder:
             bound.call = Call(plan.gathered, values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
-        bound.zone = plan.zone
+        bound.zone = plan.times.zone
         return bound
 
     def describe(self) -> Bound:
@@ -329,5 +329,6 @@ class Binder:
         plan = self.plan
         reads_catalogs = plan.gathered is not None and plan.gathered.reads_catalogs
         bound = Bound("select", {}, Merge(), EXPLAINED if plan.is_explained else plan.columns, -1, reads_only=True)
-        bound.text, bound.catalog, bound.description = plan.text, 0, Description(plan.parameters, reads_catalogs)
+        bound.text, bound.catalog = plan.text, 0
+        bound.description = Description(plan.parameters, reads_catalogs, plan.type_ids)
         return bound

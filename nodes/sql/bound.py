@@ -67,7 +67,7 @@ class Bound(msgspec.Struct, array_like=True):
     is_qualified: bool = False
     description: Description | None = None  # the statement is only described
     never_locked: str = ""  # it is a user's own statement, and reads this table, which users must not lock
-    zone: str = ""  # see `Plan`
+    zone: str = ""  # see `TimeSettings`
 
     @property
     def is_direct(self) -> bool:

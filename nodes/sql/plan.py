@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.requests import Column
+from nodes.requests import DEFAULT_TIMES, Column, TimeSettings
 from nodes.sql.schema import SKIP_LOCKED, WAIT, ForeignKey, RowLocks, TableDef
 
 # -- the fast path
@@ -182,7 +182,7 @@ class Gathered(msgspec.Struct, array_like=True):
     stream: Stream | None = None
     may_replace_rows: bool = False
     reads_catalogs: bool = False
-    zone: str = ""  # see `Plan`
+    times: TimeSettings = DEFAULT_TIMES
 
 
 # -- both
@@ -208,4 +208,5 @@ class Plan(msgspec.Struct, array_like=True):
     is_explained: bool = False
     is_reusable: bool = True
     constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them
-    zone: str = ""  # the time zone of its statement, or "" for UTC
+    times: TimeSettings = DEFAULT_TIMES
+    type_ids: dict[int, int] = {}  # see `Description`

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from nodes.errors import BadRequest, NotSupported, StoreError, fault
-from nodes.requests import Statement
+from nodes.requests import Statement, TimeSettings
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.gather.pages import check_shard, wrong_cursor
@@ -22,7 +22,7 @@ contents. Everybody may read them."""
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-Key = tuple[str, int, bool, str]
+Key = tuple[str, int, bool, TimeSettings]
 
 
 class Catalog(Protocol):
@@ -35,7 +35,8 @@ class Catalog(Protocol):
 
 def key_of(statement: Statement) -> Key:
     """Returns everything of a statement that its plan depends on."""
-    return statement.sql, style_of(statement.params), statement.in_pages or statement.page is not None, statement.zone
+    in_pages = statement.in_pages or statement.page is not None
+    return statement.sql, style_of(statement.params), in_pages, statement.times
 
 
 class PlanCache:

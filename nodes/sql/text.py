@@ -1,7 +1,8 @@
 """Turns a client's text into the one that PostgreSQL gets, and finds out what kind of statement it is.
 
 It only splits the text into tokens. It numbers `?` and `:name` parameters, and removes what PostgreSQL must not see:
-EXPLAIN, SHARD BY and CONCURRENTLY. CURRENT_TIMESTAMP and its relatives become calls, which give the transaction's time.
+EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED. CURRENT_TIMESTAMP and its relatives become calls, which give the
+transaction's time.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ _OTHER_STATEMENTS = re.compile(
     "|end|execute|explain|fetch|grant|import|listen|load|lock|move|notify|prepare|reassign|refresh|reindex|release"
     "|reset|revoke|rollback|savepoint|security|set|show|start|unlisten|vacuum|comment|truncate"
 )
+_UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"])
 
 
 class Text(NamedTuple):
@@ -61,6 +63,8 @@ def read(sql: str, style: int) -> Text:
     skipped = _explain_length(tokens)
     edits = [(Token("", 0, tokens[skipped].start), "")] if skipped else []
     tokens = tokens[skipped:]
+    if [token.word for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
+        edits.append((tokens.pop(1), ""))
     kind, listed, names = _kind(tokens, bool(skipped)), None, None
     if kind == CONSTRAINTS:
         return Text(tokens[-1].word, kind, listed=_name_list(_without_schemas(tokens[2:-1])))

@@ -17,7 +17,7 @@ from nodes.sql.values import arrays, binaries, doubles, moments, semantics
 
 _CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
 _ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?(?P<seconds>(?<=:\d\d):[0-5]\d)?)?"
-_MOMENT = re.compile(rf"(?P<date>\d{{4}}-\d\d-\d\d)(?:[Tt ]{_CLOCK})?{_ZONE}", re.ASCII)
+_MOMENT = re.compile(rf"(?P<year>\d{{4}})-(?P<month>\d\d?)-(?P<day>\d\d?)(?:[Tt ]{_CLOCK})?{_ZONE}", re.ASCII)
 _TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
 _ELEMENT = r'(?:"(?:[^"\\]|\\.)*+"|NULL(?=[,}])|(?!(?i:null)[,}])[^\s{},"\\]++)'
 _PLAIN_ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?:,{_ELEMENT})*+)?\}}", re.S)
@@ -31,7 +31,8 @@ def _read_moment(type: str, zone: str, text: str) -> Value:
     _read_time(found["time"] or "00:00")  # even a part that is ignored must be valid
     time = found["time"] if type != schema.DATE else None
     offset, seconds = (found["zone"] or "", found["seconds"] or "") if type == schema.TIMESTAMPTZ else ("", "")
-    micros = moments.text_to_moment(f"{found['date']} {time or '00:00'}{offset.removesuffix(seconds) or 'Z'}")
+    date = f"{found['year']}-{found['month']:0>2}-{found['day']:0>2}"
+    micros = moments.text_to_moment(f"{date} {time or '00:00'}{offset.removesuffix(seconds) or 'Z'}")
     if seconds:
         return moments.shifted(micros, -int(offset[0] + seconds[1:]) * 1_000_000)
     return moments.from_local(micros, zone) if zone and not offset else micros

@@ -52,6 +52,11 @@ def word(type: str) -> str:
     return _WORDS.get(type, type.lower())
 
 
+def is_built_in(type: str) -> bool:
+    """The name of a user's type is not in upper case, unless it has quotes."""
+    return type.isupper() and '"' not in type
+
+
 def family(type: str) -> str:
     """Returns the same name for all types whose values compare with each other in the engine's form."""
     return BIGINT if type in INTEGERS else TEXT if type in TEXTS else DOUBLE if type in FLOATS else type

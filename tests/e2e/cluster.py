@@ -295,7 +295,7 @@ class LocalCluster:
         return number_of(leader)
 
     def wait_ready(self, timeout: float = 30, *, caught_up: bool = False) -> None:
-        """Waits until every group has a leader, and raises NotReady after `timeout` seconds.
+        """Waits until every node answers and every group has a leader. Raises NotReady after `timeout` seconds.
 
         With `caught_up`, every replica must also apply what was chosen when the wait began. Waiting for a lag of zero
         would not work, because writes continue.
@@ -316,6 +316,8 @@ class LocalCluster:
             status = self.status()
         except (StoreError, OSError) as error:
             return str(error)
+        if silent := set(self.numbers) - {node["node"] for node in status["nodes"] if node["up"]}:
+            return f"no answer from the nodes {sorted(silent)}"
         return unready(status, self.shards, self.replicas if caught_up else 0, targets)
 
 

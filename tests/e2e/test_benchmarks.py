@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from benchmarks import clients, facts, pairs, postgres, report
-from benchmarks.__main__ import SUBJECTS
+from benchmarks.__main__ import FIGURES, SUBJECTS
 
 
 def points(subject: str, rates: dict[int, list[float]]) -> list[dict[str, object]]:
@@ -51,6 +51,8 @@ def test_each_bar_is_checked_and_a_miss_is_reported() -> None:
         ("contended-3", "contended-postgres"): 0.2,
         ("atomic-3", "atomic-2pc"): 0.5,
         ("reads-3", "reads-postgres"): 0.5,
+        ("sql-transfers", "standby-transfers"): 0.6,
+        ("sql-reads", "standby-reads"): 0.6,
     }
     for bar in report.FASTER:
         for rate, met in ((100 * bar.bar, True), (100 * bar.bar - 0.1, False)):
@@ -68,7 +70,7 @@ def test_a_figure_is_judged_by_its_worst_round() -> None:
     assert bars == {
         ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
         ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("queries", "new_text_ms"): 2, ("queries", "join_ms"): 5,
-        ("loading", "load_s"): 5, ("loading", "revenue_s"): 2,
+        ("loading", "load_s"): 5, ("loading", "revenue_s"): 2, ("connections", "idle_kb"): 100,
     }  # fmt: skip
     for (subject, figure), bar in bars.items():
         blank = {other: 0.0 for of, other in bars if of == subject}
@@ -95,15 +97,15 @@ def run_little(result: Path, *options: str) -> tuple[dict[str, Any], str]:
     return kept, ended.stdout
 
 
-@pytest.mark.parametrize("part", range(3))
+@pytest.mark.parametrize("part", range(4))
 def test_every_subject_runs_and_its_result_is_kept(tmp_path: Path, part: int) -> None:
-    subjects = sorted(SUBJECTS)[part::3]
+    subjects = sorted(SUBJECTS)[part::4]
     kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", *subjects)
     assert {point["subject"] for point in kept["points"]} == set(subjects)
 
 
 def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
-    kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", "nodes", "queries", "up", "loading")
+    kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", *FIGURES)
     assert len(kept["verdicts"]) == len(report.AT_MOST)
     (up,) = [figure for figure in kept["figures"] if figure["subject"] == "up"]
     assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "worker", "beat"}

@@ -161,6 +161,7 @@ def refuse_bad_logs(home: Home) -> None:
 
 
 def test_a_killed_node_is_shown_in_time_and_its_return_too(watch):
+    watch.receiver.about = {"check": "node_answers", "subject": "n2"}  # an earlier test's flips may still arrive
     watch.receiver.statuses = [503]  # the first notification fails and is retried
     killed_at, killed = now(), node_pid(watch.home, 2)
     os.kill(killed, signal.SIGKILL)

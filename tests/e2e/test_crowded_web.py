@@ -158,6 +158,14 @@ def test_an_incomplete_request_loses_its_connection(
     assert not answer or b" 400 " in answer or b" 401 " in answer, answer
 
 
+@pytest.mark.parametrize("requests", [0, 1])
+@pytest.mark.parametrize("rest", [b"", b"\r\n"], ids=["silence", "an empty line"])
+def test_an_idle_connection_is_closed_without_an_answer(strict: WebServer, requests: int, rest: bytes) -> None:
+    """A browser opens connections in advance. It would mistake an answer for the response to its next request."""
+    with connect(strict, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n" * requests + rest) as line:
+        assert re.findall(rb"HTTP/1.1 (\d+)", until_closed(line)) == [b"200"] * requests
+
+
 def test_oversized_headers_are_refused(strict: WebServer) -> None:
     with connect(strict, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Long: ") as line:
         try:

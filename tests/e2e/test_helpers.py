@@ -166,3 +166,17 @@ def test_an_error_in_a_helper_reaches_the_client(table: Cluster, sql: str, sqlst
 def test_an_oversized_result_raises_too_large(table: Cluster) -> None:
     with pytest.raises(TooLarge):
         table.query("SELECT repeated, repeated, repeated FROM long_ones", timeout=60.0)
+
+
+def test_each_timeout_has_its_own_transaction_and_statement(local_cluster: LocalCluster, table: Cluster) -> None:
+    """The gateway adds both to the error, so the requests must not share one error."""
+    with local_cluster.client(1) as client:
+        for before in (3, 0):
+            statements = [("SELECT 1", ())] * before + [("SELECT pg_sleep(600)", ())]
+            with client.transaction(timeout=WAIT_S) as txn:
+                with pytest.raises(StoreError) as caught:
+                    client.opened(txn.id, 2.0).execute_many(statements)
+                print(info := caught.value.info)
+                assert info.transaction in ("", txn.id)  # a busy machine may time out earlier, and name neither
+                assert info.statement in (-1, before)
+                txn.rollback()

@@ -19,6 +19,7 @@ WAIT_S = 30.0
 def counters(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         bank.create(client, local_cluster.shards)
+    wait_until_spread(local_cluster)
 
 
 @pytest.fixture
@@ -42,6 +43,11 @@ def wait_until(holds: Callable[[], bool], words: Callable[[], str]) -> float:
         assert time.monotonic() - began < WAIT_S, words()
         time.sleep(0.1)
     return time.monotonic() - began
+
+
+def wait_until_spread(cluster: LocalCluster) -> None:
+    wanted = preferred(cluster)
+    wait_until(lambda: leaders(cluster) == wanted, lambda: f"{leaders(cluster)}, not {wanted}")
 
 
 def count_up(client: Cluster, shards: int) -> None:
@@ -91,7 +97,9 @@ def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, c
 
 def test_leaders_are_spread_again_after_a_node_was_killed(local_cluster: LocalCluster, client: Cluster) -> None:
     wanted = preferred(local_cluster)
-    wait_until(lambda: leaders(local_cluster) == wanted, lambda: f"{leaders(local_cluster)}, not {wanted}")
+    for group, node in wanted.items():  # a manual transfer of another test may still be in effect
+        client.transfer_leader(group, node, timeout=WAIT_S)
+    wait_until_spread(local_cluster)
     chosen = next(group for group, node in wanted.items() if node == 2)
     client.transfer_leader(chosen, 3, timeout=WAIT_S)
     old = local_cluster.processes[1].pid

@@ -21,7 +21,7 @@ import pytest
 
 from nodes.client import Cluster, aio
 from nodes.client.bulk.layout import FORMATS
-from nodes.errors import NotFound, StoreError
+from nodes.errors import BadRequest, NotFound, StoreError
 from tests.e2e.cluster import ROOT, LocalCluster
 from tests.e2e.logs import faults
 from tests.e2e.rest import Door, check_problem
@@ -324,3 +324,12 @@ def test_rest_pages_a_large_result_and_keeps_the_permissions(client: Cluster, do
     client.execute("CREATE TABLE txstore_kept (id INT)")
     refused = door.ask("POST", "/api/v1/rows/txstore_kept", b"id\n1", Content_Type="text/csv")
     check_problem(refused, 400, "bad_request", "42501")
+
+
+def test_a_sequence_continues_whatever_its_name(client: Cluster) -> None:
+    client.execute("CREATE SEQUENCE loaded")
+    client.execute("CREATE TABLE numbered_by_name (id INT PRIMARY KEY DEFAULT nextval('loaded'))")
+    client.load("numbered_by_name", [{"id": 5}])
+    assert client.execute("INSERT INTO numbered_by_name DEFAULT VALUES RETURNING id").rows[0][0] > 5
+    with pytest.raises(BadRequest):
+        client.on_behalf_of(5).execute("CREATE SEQUENCE txstore_loaded")

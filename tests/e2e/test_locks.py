@@ -193,6 +193,21 @@ def test_rest_fences_both_kinds_of_transactions(server: SqlServer, cluster: Clus
     assert cluster.query(COUNT)[:] == [[1]]
 
 
+def test_every_later_call_learns_which_lost_lock_has_ended_the_transaction(server: SqlServer, cluster: Cluster) -> None:
+    """The node repeats the error of the first commit, whatever fence a later call has."""
+    held, lost = cluster.take_lease("still held", 600).id, cluster.take_lease("given up", 600).id
+    assert cluster.release_lease(lost)
+    txn = f"transactions/{ask(server, 'POST', 'transactions', mode='interactive').body['id']}"
+    answers = [ask(server, "POST", f"{txn}/commit", **body) for body in ({"fence": lost}, {}, {"fence": held})]
+    answers.append(ask(server, "POST", f"{txn}/statements", statements=[{"sql": ADD}]))
+    for answer in answers:
+        assert (answer.status, answer.body["code"], answer.body["outcome"]) == (409, "lock_lost", "did_not_happen")
+        assert "'given up'" in answer.body["detail"]
+    with pytest.raises(LockLost, match="'given up'"):
+        cluster.execute(ADD, fence=(held, lost))
+    assert cluster.release_lease(held)
+
+
 def test_advisory_locks_count_end_with_their_scope_and_fence(server: SqlServer, cluster: Cluster) -> None:
     def call(connection: psycopg.Connection[Any], function: str, *params: int) -> Any:
         return connection.execute(f"SELECT pg_{function}", params or None).fetchall()[0][0]

@@ -190,7 +190,8 @@ def test_tables_of_the_previous_release_get_the_new_sql(previous: Path, tmp_path
 
 
 def test_a_new_cluster_is_upgraded_and_stays_so_while_a_node_is_down(previous: Path, tmp_path: Path) -> None:
-    with served(tmp_path / "home", shards=1, restart_s=None, constants={"segment_bytes": 4_096}) as cluster:
+    constants = {"segment_bytes": 4_096, "compact_entries": 20, "kept_entries": 5}
+    with served(tmp_path / "home", shards=1, restart_s=None, constants=constants) as cluster:
         cluster.kill(3)
         assert [cluster.statistics(node)["upgraded"] for node in (1, 2)] == [True, True]
         with cluster.client(1) as client:

@@ -17,7 +17,7 @@ from typing import Any
 from nodes.errors import HAPPENED, UNKNOWN
 from tests.e2e import proof
 from tests.e2e.cluster import HOST, ROOT, LocalCluster, free_ports, tied_to_us
-from txstore.config.home import Home
+from txstore.config.home import Home, Shape
 
 PATH = "/api/v1/transactions"
 PATIENCE_S = 30.0
@@ -80,13 +80,16 @@ class RestClient:
 
 
 @functools.cache
-def _migrated_database() -> bytes:
+def _prepared_files() -> dict[str, bytes]:
+    """Returns Django's database after `manage.py prepare`, and the secrets that belong to it, by file name."""
     with tempfile.TemporaryDirectory() as directory:
         home = Home(Path(directory))
+        home.create(Shape(1, 1, 1), {1: f"{HOST}:1"})
         environment = {name: value for name, value in os.environ.items() if name != "DATABASE_URL"}
         environment |= {"DJANGO_SETTINGS_MODULE": "txstore.settings", "TXSTORE_HOME": directory}
-        subprocess.run([sys.executable, ROOT / "manage.py", "migrate", "--verbosity=0"], env=environment, check=True)
-        return home.database_file.read_bytes()
+        subprocess.run([sys.executable, ROOT / "manage.py", "prepare"], env=environment, check=True)
+        files = home.database_file, home.admin_password_file, home.django_secret_file
+        return {file.name: file.read_bytes() for file in files}
 
 
 class WebServer:
@@ -94,9 +97,9 @@ class WebServer:
 
     def __init__(self, cluster: LocalCluster, **settings: str) -> None:
         self.address = f"{HOST}:{free_ports(1)[0]}"
-        self.token = Home(cluster.directory).api_token()
-        self.password = Home(cluster.directory).admin_password()  # of the user admin
-        self.log = Home(cluster.directory).log_file("web")
+        self._home = Home(cluster.directory)
+        self.token = self._home.api_token()
+        self.log = self._home.log_file("web")
         self._environment = {
             **os.environ,
             "PYTHONPATH": str(ROOT),
@@ -109,6 +112,11 @@ class WebServer:
         self._worker: subprocess.Popen[bytes] | None = None
         self._beat: subprocess.Popen[bytes] | None = None
 
+    @property
+    def password(self) -> str:
+        """Returns the password of the user admin, which the first `prepare` may change."""
+        return self._home.admin_password()
+
     def manage(self, *arguments: str, timeout: float = 60) -> str:
         """Runs `manage.py` on this server's home and returns its output."""
         command = [sys.executable, str(ROOT / "manage.py"), *arguments]
@@ -117,11 +125,12 @@ class WebServer:
         return ended.stdout
 
     def prepare(self) -> None:
-        """Runs `manage.py prepare`. A new home starts from a migrated copy, which saves seconds in each test."""
-        file = Home(Path(self._environment["TXSTORE_HOME"])).database_file
-        if not self._environment.get("DATABASE_URL") and not file.exists():
-            file.write_bytes(_migrated_database())
-        self.manage("prepare")
+        """Prepares Django's database. A new home gets a copy of a prepared one, which saves seconds in each test."""
+        if self._environment.get("DATABASE_URL"):
+            self.manage("prepare")
+        elif not self._home.database_file.exists():
+            for name, content in _prepared_files().items():
+                (self._home.path / name).write_bytes(content)
 
     def start(self, timeout: float = 30) -> None:
         """Prepares Django's database, starts the server and waits until it answers."""

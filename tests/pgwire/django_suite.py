@@ -32,11 +32,13 @@ def modules_of(suite: Path) -> list[str]:
 
 def run(suite: Path, batch: list[str]) -> tuple[Counter[str], list[str]]:
     """Returns how many tests ran, were skipped, are listed exceptions and failed, and a line for each failure."""
+    LOGS.mkdir(parents=True, exist_ok=True)
     log = LOGS / f"{batch[0]}.log"
     with log.open("w") as output:
         command = [sys.executable, str(suite / "runtests.py"), *OPTIONS, *batch]
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-        done = subprocess.run(command, env=environment, stdout=output, stderr=subprocess.STDOUT, check=False)
+        # Some tests leave a folder `cache` where they run. Elsewhere, the next run would take it for that module.
+        done = subprocess.run(command, cwd=suite, env=environment, stdout=output, stderr=subprocess.STDOUT, check=False)
     text = log.read_text(errors="replace")
     failures = sorted(set(re.findall(r"^(?:FAIL|ERROR): \w+ \((\S+)\)", text, re.M)))
     ran = re.findall(r"^Ran (\d+) tests? in", text, re.M)
@@ -57,7 +59,6 @@ def main() -> int:
     suite, began = fetch(), time.monotonic()
     modules = arguments.modules or modules_of(suite)
     batches = [modules[at : at + BATCH] for at in range(0, len(modules), BATCH)]
-    LOGS.mkdir(parents=True, exist_ok=True)
     total: Counter[str] = Counter()
     with ThreadPoolExecutor(arguments.jobs) as pool:
         running = {pool.submit(run, suite, batch): batch for batch in batches}

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from tests.pgwire.site import WAIT_S
-from txstore.pgwire.wire.messages import cells, framed, strings
+from txstore.pgwire.wire.messages import Fields, cells, framed, strings
 
 SYNC, FLUSH = framed(b"S"), framed(b"H")
 
@@ -40,6 +40,12 @@ def startup(**parameters: str) -> bytes:
     return framed(b"", struct.pack(">I", 3 << 16) + strings(*(x for each in parameters.items() for x in each), ""))
 
 
+def _columns(body: bytes) -> list[tuple[Any, ...]]:
+    """Returns each column's name, type, size, modifier and format. The store does not tell the tables."""
+    fields = Fields(body)
+    return [(fields.string(), *struct.unpack(">6xIhiH", fields.take(18))) for _ in range(fields.count())]
+
+
 class Raw:
     """Takes over the socket of a connection that libpq has opened."""
 
@@ -60,6 +66,8 @@ class Raw:
             kind, body = chr(head[0]), self._file.read(int.from_bytes(head[1:], "big") - 4)
             if kind == "E":
                 answers.append("E " + next(each[1:] for each in body.split(b"\0") if each[:1] == b"C").decode())
+            elif kind == "T":
+                answers.append(f"T {_columns(body)}")
             elif kind not in "NS":
                 answers.append(f"{kind} {body!r}" if kind in "CDtZd" else kind)
             if kind == "Z":

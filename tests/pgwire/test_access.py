@@ -212,7 +212,7 @@ def test_malformed_messages_of_a_user_get_errors(server: SqlServer) -> None:
             SYNC,
         ],
         [query(f"COPY (SELECT NULL) TO STDOUT (NULL '{'x' * 100_000}')")],
-        [query("BEGIN; DECLARE c CURSOR FOR TABLE t; FETCH 00 c")],
+        [query("BEGIN; DECLARE c CURSOR FOR TABLE t; MOVE c; FETCH 00 c")],
         [query(f"SET {',' * 100_000}")],
         [parse("EXECUTE a", "a"), describe("S", "a"), SYNC],
         [parse("SELECT $1"), *(bind(b"x", portal=str(number), results=(0,) * 60_000) for number in range(120)), SYNC],

@@ -23,12 +23,18 @@ ROWS = "DELETE FROM kids; DELETE FROM t; INSERT INTO t VALUES (1, 'a'), (2, 'b')
 ALL = "SELECT * FROM t ORDER BY id"
 CURSORS = "SELECT name, is_holdable, is_binary, is_scrollable FROM pg_cursors ORDER BY creation_time"
 ADD = "INSERT INTO t VALUES (9, 'x')"
+MOVEMENTS = [
+    "PRIOR", "NEXT", "0", "BACKWARD 1", "LAST", "BACKWARD ALL", "ALL", "-2", "ABSOLUTE 2", "RELATIVE 0", "RELATIVE -1",
+    "ABSOLUTE -3", "ABSOLUTE 9", "FIRST", "FORWARD 2", "ABSOLUTE 0", "RELATIVE 2", "BACKWARD -1", "ABSOLUTE -9",
+]  # fmt: skip
+DATE_STYLES = ["german", "sql", "'ymd'", "postgres, us", "'ISO, euro'", "iso, sql", "dmy, mdy", "french"]
 
 # A list is sent at once, and a text as a query.
 SCRIPTS: dict[str, list[str | list[bytes]]] = {
     "empty": ["", " ; -- nothing", [parse(""), bind(), describe("P"), execute(), SYNC]],
     "tags": [ADD, "UPDATE t SET v = v", "WITH d AS (SELECT 1) DELETE FROM t WHERE id > 2", "VALUES (1)", "SELECT"],
     "a query is atomic": [f"{ADD}; SELECT 1 / 0", f"{ADD}; {ALL}; {ADD}", f"{ADD}; COMMIT; {ADD}"],
+    "a chain without a block": ["COMMIT AND CHAIN", f"{ADD}; END AND CHAIN", "ABORT AND CHAIN", ALL],
     "a late BEGIN": [f"{ADD}; BEGIN", ALL, "ROLLBACK"],
     "a failed block": ["BEGIN", ADD, "SELEC", ALL, "SET application_name = 'x'", "COMMIT"],
     "savepoints": [
@@ -56,6 +62,28 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
         f"DECLARE gone CURSOR WITH HOLD FOR {ALL}", "ROLLBACK TO s", "COMMIT", "FETCH c", "FETCH gone", "FETCH ALL h",
         "CLOSE h", "CLOSE h",
     ],
+    "a cursor scrolls": [
+        f"DECLARE c SCROLL CURSOR WITH HOLD FOR {ALL}", "DELETE FROM t WHERE id = 2",
+        *(f"{verb} {movement} FROM c" for movement in MOVEMENTS for verb in ("FETCH", "MOVE", "FETCH")), CURSORS,
+    ],
+    "another cursor only goes forward": [
+        f"DECLARE c NO SCROLL CURSOR WITH HOLD FOR {ALL}", "FETCH 00 c", "FETCH ABSOLUTE 2 c", "MOVE 0 c",
+        "FETCH RELATIVE 1 c", "MOVE 5 c", "MOVE 0 c", "FETCH PRIOR c",
+        f"DECLARE d NO SCROLL CURSOR WITH HOLD FOR {ALL}", "MOVE 2 d", "FETCH FIRST d", "FETCH ABSOLUTE x d",
+    ],
+    "date styles": [
+        *(each for style in DATE_STYLES for each in (f"SET DateStyle = {style}", "SHOW DateStyle")),
+        "SET IntervalStyle = 'ISO_8601'", "SHOW IntervalStyle", "SET IntervalStyle = 'iso'",
+    ],
+    "encodings": [
+        "INSERT INTO t VALUES (4, '\u20ac'), (5, '\u00e9')", "SET client_encoding = 'iso-8859-15'", ALL,
+        "SHOW client_encoding", f"COPY ({ALL}) TO STDOUT", f"COPY ({ALL}) TO STDOUT (ENCODING 'win1252')",
+        [framed(b"Q", b"INSERT INTO t VALUES (6, '\xa4')\0")],
+        [parse("INSERT INTO t VALUES (7, $1) RETURNING v"), bind(b"\xa4", results=(1,)), execute(), SYNC],
+        "SET NAMES 'latin1'", "SELECT v FROM t WHERE id = 5", "SET client_encoding = win1252",
+        [parse("SELECT $1::text"), bind(b"\x81"), SYNC], "RESET client_encoding",
+    ],
+    "lengths and precisions": ["SELECT n, c, 1.5::numeric(4, 2), '{a}'::char(3)[], '1:02'::time(1) FROM kids"],
     "PREPARE": [
         "PREPARE p (int, text) AS INSERT INTO t VALUES ($1, $2)", "PREPARE p AS SELECT 1", "EXECUTE p (007, 'it''s')",
         "EXECUTE p (8, NULL)", "EXECUTE p (1)", "DEALLOCATE p", "EXECUTE p", "PREPARE q AS SELECT nothing",
@@ -101,6 +129,8 @@ COPIES = [
     ("t", "", b"4\ta\n5\tb\rc\n"),
     ("t (v, id)", "WITH DELIMITER AS '|' NULL AS ''", b"|4\nx\\||5\n"),
     ("t", "CSV HEADER", b'id,v\n4,""\n5,\n6,"a,""b""\nc"\n7,x"y,"z\n'),
+    ("t", "(ENCODING 'latin9')", b"4\t\xa4\n"),
+    ("t", "(FORMAT csv, ENCODING 'win1252')", b"4,\x81\n"),
     ("t", "(FORMAT csv)", b'4,"never ends\n'),
     ("t", "(FORMAT binary)", b"PGCOPY\n\xff\r\n\0" + bytes(8) + b"\0\2\0\0\0\4\0\0\0\7\xff\xff\xff\xff\xff\xff"),
     ("t", "(FORMAT binary)", b"PGCOPY\n\xff\r\n\0" + bytes(8) + b"\xff\xffmore"),
@@ -192,6 +222,26 @@ def test_values_have_postgresqls_text_and_binary_form(both: Both, type: str) -> 
             for wanted, form in enumerate(forms):
                 assert value(ours, f"SELECT {_column(type)} FROM every", None, 0, wanted) == form
                 assert value(ours, f"SELECT $1::{type} FROM generate_series(1, 1)", param, given, wanted) == form
+
+
+def test_a_write_is_undone_if_the_encoding_cannot_show_its_result(both: Both) -> None:
+    for connection in both:
+        connection.execute("SET client_encoding = latin1")
+        for params in (None, [0x20AC]):
+            with pytest.raises(psycopg.errors.UntranslatableCharacter):
+                connection.execute(f"UPDATE t SET v = chr({'%s' if params else 0x20AC}) RETURNING v", params)
+        assert connection.execute(ALL).fetchall() == [(1, "a"), (2, "b"), (3, None)]
+
+
+def test_computed_times_beyond_the_stored_years_have_a_binary_form(both: Both) -> None:
+    sql = b"SELECT make_date(-44, 3, 15), make_date(20000, 2, 29)::timestamp, make_date(-1, 1, 1)::timestamptz"
+    ours, theirs = (each.pgconn.exec_params(sql, [], result_format=1) for each in both)
+    assert [ours.get_value(0, at) for at in range(3)] == [theirs.get_value(0, at) for at in range(3)]
+
+
+def test_an_unlogged_table_is_an_ordinary_one(connection: psycopg.Connection[Any]) -> None:
+    connection.execute("CREATE UNLOGGED TABLE scratch (id int PRIMARY KEY)")
+    assert connection.execute("SELECT relpersistence FROM pg_class WHERE relname = 'scratch'").fetchall() == [("p",)]
 
 
 def test_an_error_has_postgresqls_fields(both: Both) -> None:

@@ -1,6 +1,7 @@
 """Asks the kinds of questions with which Grafana and Metabase explore a database, and compares with PostgreSQL.
 
-Neither program runs here. The statements use the same views, functions and settings as theirs.
+Neither program runs here. The statements use the same views, functions and settings as theirs. The store has no
+estimates of row counts, so those are read but not compared.
 """
 
 from __future__ import annotations

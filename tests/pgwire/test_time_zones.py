@@ -1,4 +1,4 @@
-"""Runs the same statements in several time zones on the SQL server and on PostgreSQL, which must answer alike."""
+"""Runs the same statements in several time zones and styles on the SQL server and on PostgreSQL, to compare them."""
 
 from __future__ import annotations
 
@@ -27,6 +27,30 @@ CHANGES = [
     "DELETE FROM zoned WHERE at::date = '2024-06-01'",
     "ALTER TABLE zoned ADD added timestamptz DEFAULT timestamp '2021-01-01', ALTER local TYPE timestamptz",
 ]
+STYLES = [
+    ("SQL, DMY", "sql_standard"),
+    ("German", "iso_8601"),
+    ("Postgres", "postgres_verbose"),
+    ("DMY", "postgres"),
+]
+STYLED = [
+    "CREATE DOMAIN due AS date DEFAULT '2024-12-25'",
+    "CREATE DOMAIN stamp AS timestamptz DEFAULT '2024-02-03 00:00+00'",
+    "CREATE DOMAIN delay AS interval DEFAULT '-1 day -2 hours'",
+    'CREATE TYPE "DAY" AS (day date)',
+    """CREATE TABLE styled (id int PRIMARY KEY, day date DEFAULT '01/02/2024' CHECK (day <> '11/12/2024'), days date[],
+        at timestamptz, span interval DEFAULT '-1 2:03:04', during daterange, note text, due due, stamp stamp,
+        delay delay, whole "DAY" DEFAULT '(2024-02-03)')""",
+    "INSERT INTO styled (id) VALUES (1) RETURNING *",
+    """INSERT INTO styled VALUES (2, '12/11/2024', '{03/04/2024}', '05/06/2024 07:08', '1 year -2 days',
+        '[01/02/2024,03/04/2024)') RETURNING *""",
+    "UPDATE styled SET note = at::text WHERE day = '12/11/2024'",
+    "UPDATE styled SET note = concat(note, day, span, during), days = days || day",
+    "ALTER TABLE styled ADD added date DEFAULT '07/08/2024', ADD shown text DEFAULT date '07/08/2024'::text",
+    "SELECT * FROM styled ORDER BY id",
+    "SELECT whole FROM styled WHERE id = 2",
+    "SELECT at::text, day::text FROM styled WHERE id = 2",
+]
 
 
 @pytest.mark.parametrize("zone", ZONES)
@@ -52,6 +76,39 @@ def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, data
 
     with psycopg.connect(database, autocommit=True) as reference:
         assert answers(connection) == answers(reference)
+
+
+@pytest.mark.parametrize(("dates", "intervals"), STYLES)
+def test_times_are_read_and_shown_in_the_sessions_style(connection, database: str, dates: str, intervals: str) -> None:
+    def rows(connection: psycopg.Connection[Any], sql: str) -> list[list[bytes | None]]:
+        result = connection.pgconn.exec_(sql.encode())
+        assert not result.error_message
+        return [[result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples)]
+
+    def answers(connection: psycopg.Connection[Any]) -> list[Any]:
+        connection.execute('DROP TABLE IF EXISTS styled; DROP TYPE IF EXISTS due, stamp, delay, "DAY"')
+        connection.execute(f"SET DateStyle = {dates}; SET IntervalStyle = {intervals}; SET TIME ZONE 'Asia/Tokyo'")
+        found = [connection.info.parameter_status(name) for name in ("DateStyle", "IntervalStyle")]
+        found += [rows(connection, sql) for sql in STYLED]
+        connection.execute("INSERT INTO styled (id, day, span) VALUES (9, %s, %s)", ["2024-03-04", "-1 2:03:04"])
+        connection.execute("RESET ALL; SET TIME ZONE 'UTC'")
+        rows(connection, "INSERT INTO styled (id) VALUES (10)")
+        return [*found, rows(connection, "SELECT * FROM styled ORDER BY id")]
+
+    with psycopg.connect(database, autocommit=True) as reference:
+        assert answers(connection) == answers(reference)
+
+
+def test_what_cannot_follow_a_style_is_refused(connection: psycopg.Connection[Any]) -> None:
+    connection.execute("CREATE TABLE jobs (id int PRIMARY KEY, day date)")
+    connection.execute("INSERT INTO jobs VALUES (1, '2024-03-04'); SET DateStyle = 'SQL, DMY'")
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match='the column "day"'):
+        connection.execute("SELECT * FROM jobs FOR UPDATE SKIP LOCKED")
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match="RESET DateStyle"):
+        connection.execute("UPDATE jobs SET day = day + 1 RETURNING day", binary=True)
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match="ISO 8601"):
+        connection.execute("UPDATE jobs SET day = %s", ["05/03/2024"])
+    assert connection.execute("SELECT id FROM jobs WHERE day = '4/3/2024' FOR UPDATE SKIP LOCKED").fetchall() == [(1,)]
 
 
 def test_the_shards_compute_with_the_zone_themselves(server: SqlServer) -> None:

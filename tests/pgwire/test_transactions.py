@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import socket
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -17,8 +19,8 @@ from psycopg import errors
 
 from nodes.errors import OutcomeUnknown
 from tests.e2e.test_supervisor import eventually
-from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query
-from tests.pgwire.site import WAIT_S, SqlServer
+from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
+from tests.pgwire.site import PASSWORD, WAIT_S, SqlServer, site
 from txstore.pgwire.errors import fields_of
 
 Connection = psycopg.Connection[Any]
@@ -210,6 +212,142 @@ def test_a_cancelled_statement_stops_and_changes_nothing(server, connection, tab
     connection.execute("ROLLBACK")
     assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
     eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
+
+
+def test_a_copy_that_waits_for_its_data_is_cancelled(connection: Connection, table: str) -> None:
+    def load() -> None:
+        with connection.cursor().copy(f"COPY {table} FROM STDIN") as copy:
+            connection.cancel_safe()
+            copy.write_row((11, 0))
+
+    with pytest.raises(errors.QueryCanceled):
+        load()
+    assert one(connection, f"SELECT count(*) FROM {table}") == 10
+
+
+def test_a_result_that_waits_for_its_reader_is_cancelled(server, connection, table: str) -> None:
+    """The result is much larger than the buffers of the sockets, so the server cannot have asked for its last page."""
+    connection.execute(f"INSERT INTO {table} SELECT n, 0 FROM generate_series(11, 12000) AS n")
+    with closing(server.connect()) as victim, closing(Raw(victim)) as raw:
+        raw.socket.sendall(query(f"COPY (SELECT repeat('x', 2000) || id FROM {table}) TO STDOUT"))
+        assert raw.socket.recv(1, socket.MSG_PEEK)
+        victim.cancel_safe()
+        assert raw.ask()[-2:] == ["E 57014", "Z b'I'"]
+
+
+def test_an_unlock_that_is_reported_as_cancelled_has_kept_its_lock(server: SqlServer, connection: Connection) -> None:
+    with server.connect() as other, ThreadPoolExecutor(1) as pool:
+        for key in range(7_000, 7_040):
+            connection.execute("SELECT pg_advisory_lock(%s)", [key])
+            unlocking = pool.submit(one, connection, "SELECT pg_advisory_unlock(%s)", key)
+            for _ in range(key % 20):  # the request to cancel arrives later and later
+                other.execute("SHOW TimeZone")
+            connection.cancel_safe()
+            is_cancelled = isinstance(unlocking.exception(), errors.QueryCanceled)
+            assert one(connection, "SELECT pg_advisory_unlock(%s)", key) == is_cancelled
+
+
+def test_a_request_to_cancel_does_not_reach_a_later_statement(connection: Connection, table: str) -> None:
+    with connection.transaction():
+        connection.cancel_safe()
+        connection.execute(f"DELETE FROM {table} WHERE id = %s", [1])
+        connection.cancel_safe()
+    connection.cancel_safe()
+    assert one(connection, f"SELECT count(*) FROM {table}") == 9
+
+
+@pytest.mark.parametrize(("verb", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
+def test_a_session_can_name_itself_by_a_call(server: SqlServer, verb: str, error: type) -> None:
+    with closing(server.connect()) as victim, pytest.raises(error):
+        victim.execute(f"SELECT pg_{verb}_backend(pg_backend_pid())")
+
+
+@pytest.mark.parametrize(("verb", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
+def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, verb: str, error: type) -> None:
+    server.shell(f"User.objects.create_superuser('{verb}', password={PASSWORD!a})")
+    stop = f"SELECT pg_{verb}_backend(%s)"
+    with closing(server.connect()) as victim, server.connect(verb) as stranger, ThreadPoolExecutor(1) as pool:
+        number = victim.info.backend_pid
+        victim.execute(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}")
+        running = pool.submit(victim.execute, f"SELECT pg_sleep(600) FROM (VALUES (1)) AS v LEFT JOIN {table} ON true")
+        eventually(is_running(server, "pg_sleep"), WAIT_S)
+        assert [one(stranger, stop, number), one(connection, stop, 0), running.done()] == [False, False, False]
+        assert one(connection, stop, number)
+        assert isinstance(running.exception(WAIT_S), error)
+        assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
+    eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
+
+
+@pytest.mark.parametrize("script", ["BEGIN; {}; {}; COMMIT", "{}; {}", "{1}; {0}"])
+def test_a_session_that_terminates_itself_commits_nothing(server, connection, table: str, script: str) -> None:
+    with closing(server.connect()) as victim, pytest.raises(errors.AdminShutdown):
+        victim.execute(script.format(f"DELETE FROM {table}", f"SELECT pg_terminate_backend({victim.info.backend_pid})"))
+    assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
+
+
+@pytest.mark.parametrize("script", ["BEGIN; {}; COMMIT", "{}"])
+def test_a_terminated_session_has_committed_only_if_it_says_so(server, connection, table: str, script: str) -> None:
+    with closing(server.connect()) as victim, ThreadPoolExecutor(1) as pool:
+        number = victim.info.backend_pid
+        with connection.transaction(force_rollback=True):
+            connection.execute(f"UPDATE {table} SET balance = 0 WHERE id = 1")
+            waiting = pool.submit(victim.execute, script.format(f"DELETE FROM {table} WHERE id = 1"))
+            eventually(is_running(server, "DELETE"), WAIT_S)
+            assert one(connection, "SELECT pg_terminate_backend(%s)", number)
+        error = waiting.exception(WAIT_S)
+    assert isinstance(error, errors.AdminShutdown) or (error is None and "BEGIN" not in script)
+    assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == (10 if error else 9)
+
+
+def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server, connection, table: str) -> None:
+    """Drivers raise an error unless ReadyForQuery follows the tag, so they would report a commit as failed."""
+    rng, answered = Random(), list[int]()
+    with ThreadPoolExecutor(1) as pool:
+        for id in range(100, 130):
+            with closing(server.connect()) as victim:
+                number = victim.info.backend_pid
+                writing = pool.submit(victim.execute, f"INSERT INTO {table} VALUES (%s, 0)", [id])
+                for _ in range(rng.randrange(8)):
+                    connection.execute("SHOW TimeZone")
+                connection.execute("SELECT pg_terminate_backend(%s)", [number])
+                answered += [] if writing.exception(WAIT_S) else [id]
+    assert [id for (id,) in connection.execute(f"SELECT id FROM {table} WHERE id >= 100 ORDER BY id")] == answered
+
+
+def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connection, table: str) -> None:
+    for id in range(100, 110):
+        with closing(server.connect()) as victim, closing(Raw(victim)) as raw:
+            raw.ask(query(f"BEGIN; INSERT INTO {table} VALUES ({id}, 0)"))
+            raw.socket.sendall(parse("COMMIT") + bind() + execute() + FLUSH + SYNC)
+            connection.execute("SELECT pg_terminate_backend(%s)", [victim.info.backend_pid])
+            assert raw.ask()[-1].startswith("Z") == one(connection, f"SELECT count(*) FROM {table} WHERE id = {id}")
+
+
+def test_a_rollback_does_not_wait_for_each_advisory_lock_if_no_node_answers(tmp_path: Path) -> None:
+    locks = [f"SELECT pg_advisory_xact_lock({n})" for n in range(30)]
+    with site(tmp_path, nodes=1, shards=1, replicas=1) as server, ThreadPoolExecutor(1) as pool:
+        with closing(server.connect()) as holder:
+            holder.execute("; ".join(["BEGIN", *locks]))
+            server.cluster.pause(1)
+            try:
+                pool.submit(holder.execute, "ROLLBACK").exception(WAIT_S)
+            finally:
+                server.cluster.resume(1)
+        with server.connect() as other:
+            other.execute("SET statement_timeout = '60s'; SELECT pg_advisory_lock(29)")
+        assert all("its lease was not renewed" in line for line in server.log.read_text().splitlines())
+        server.log.write_text("")
+
+
+@pytest.mark.parametrize("failing", ["SELECT 1 / 0", "SET nothing = 1"])
+def test_a_failed_transaction_gives_up_its_locks_before_its_rollback(server, connection, table, failing: str) -> None:
+    with closing(server.connect()) as failed:
+        with pytest.raises(psycopg.DatabaseError):
+            failed.execute(f"BEGIN; SELECT pg_advisory_xact_lock(252); DELETE FROM {table}; {failing}")
+        assert one(connection, "SELECT pg_try_advisory_xact_lock(252)")
+        assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE NOWAIT) AS locked") == 10
+        with pytest.raises(errors.InFailedSqlTransaction):
+            failed.execute("SELECT 1")
 
 
 def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: Connection, table: str) -> None:

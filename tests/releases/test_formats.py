@@ -44,6 +44,8 @@ PLANNED = {
         "Unspill is new",
         "Result.next is new",  # a key keeps results as opaque bytes, and older gateways ignore the field
         "Result.description is new",  # the same
+        "Result.columns: ListType.0: Column.type_id is new",  # the same
+        "Result.columns: ListType.0: Column.modifier is new",
         "PrepareTxn.ddl: Change is new",
         *(f"{place}{field} is new" for place in WITH_A_TABLE for field in OF_A_TABLE),
     ],

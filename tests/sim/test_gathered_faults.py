@@ -120,6 +120,18 @@ def test_filling_an_index_may_take_longer_than_history_is_kept(simulation: Simul
         assert isinstance(told(simulation, asked), Reply)
 
 
+def test_a_stale_read_begins_again_if_its_snapshot_expires_between_two_rounds(simulation: Simulation) -> None:
+    driver = simulation.cluster.drivers()[0]
+    join: Steps = [("schema", ["SELECT count(*) FROM stock a JOIN stock b ON b.id = a.kind WHERE a.id < 99"])]
+    asked = simulation.send(Operation(len(simulation.operations), join, 1, timeout_ms=60_000, staleness_ms=20_000))
+    until(simulation, lambda: any(getattr(read, "_ts", 0) for read in driver.gateway.reads.running.values()))
+    simulation.cluster.pause(driver.node, 5 * BRIEF.history_kept_ms * MS)
+    for id in range(10, 40):  # a shard forgets history only while it writes
+        simulation.submit([("stock", [id, 1])], 2)
+        simulation.cluster.run(150 * MS)
+    assert isinstance(told(simulation, asked), Reply)
+
+
 @pytest.mark.parametrize("is_batch_waiting", [False, True])
 def test_a_transaction_gets_its_next_value_although_a_schema_change_waits_for_it(
     simulation: Simulation, is_batch_waiting: bool

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from nodes.client.locks import table
-from nodes.errors import ExpectationFailed
+from nodes.errors import LockLost
 from nodes.requests import Reply, Request, Statement
 from tests.sim.actors import TIMEOUT_MS, Life, Stage
 from tests.sim.simulation import Simulation
@@ -50,11 +50,10 @@ class Contest(Stage):
         for _ in range(rng.randint(1, 3)):
             yield int(rng.choice((0.1, 0.1, 0.9, 1.0, 2.5)) * TTL_S * SECOND)
             write = Statement("INSERT INTO writes VALUES ($1)", [rng.getrandbits(60)])
-            with table.fenced(lease) as conditions:
-                answer = yield Request([write], TIMEOUT_MS, conditions=conditions)
+            answer = yield Request([write], TIMEOUT_MS, conditions=table.conditions_of(lease))
             if isinstance(answer, Reply):
                 self.writes.append((answer.commit_ts, token))
-            self.refused += isinstance(answer, ExpectationFailed)
+            self.refused += isinstance(answer, LockLost)
             if rng.random() < 0.5:
                 yield Request(table.renew(lease, 0, TTL_S), TIMEOUT_MS)
         if rng.random() < 0.7:

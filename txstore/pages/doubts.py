@@ -24,7 +24,7 @@ from monitoring.doubts import listed, unfinished
 from monitoring.redaction import without_contents
 from monitoring.views import may_read, page, part, whole
 from nodes import ids
-from nodes.errors import OutcomeUnknown, StoreError
+from nodes.errors import UNDEFINED_TABLE, OutcomeUnknown, StoreError
 from nodes.requests import COMMITTED, IN_DOUBT, Fate
 from txstore import store
 from txstore.atomic.decisions import VETO
@@ -36,7 +36,6 @@ LATE = timedelta(seconds=5)  # by then recovery has committed what it can
 LATE_SQL = f"""SELECT id, part, alias, prepared, decided FROM txstore_decisions
     WHERE decided < $1 AND database <> '{VETO}' ORDER BY decided, id, part LIMIT $2"""
 READ_S = 2.0
-NO_TABLE = "42P01"
 
 
 def _shown(request: HttpRequest) -> dict[str, Any]:
@@ -65,7 +64,7 @@ def databases_live(request: HttpRequest) -> HttpResponse:
     try:
         shown = unfinished(store.cluster().query(LATE_SQL, [now - LATE, PAGE + 1], READ_S), PAGE, now)
     except StoreError as error:
-        shown = {"error": "" if error.info.sqlstate == NO_TABLE else str(error)}
+        shown = {"error": "" if error.info.sqlstate == UNDEFINED_TABLE else str(error)}
     return render(request, "txstore/_databases.html", {"databases": shown})
 
 

@@ -25,6 +25,7 @@ ADVISORY = frozenset(f"pg_{verb}{mode}" for verb in _ADVISORY for mode in ("", "
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))
 _DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
+_ADJECTIVES = ("or", "replace", "recursive", "unique", "unlogged")
 _OWN = frozenset((
     "abort", "analyze", "begin", "close", "commit", "copy", "deallocate", "declare", "discard", "end", "execute",
     "fetch", "lock", "move", "prepare", "release", "reset", "rollback", "savepoint", "set", "show", "start",
@@ -32,7 +33,8 @@ _OWN = frozenset((
 ))  # fmt: skip
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
-    "session_user", "current_database", "pg_notify", "pg_listening_channels", *ADVISORY,
+    "session_user", "current_database", "pg_notify", "pg_listening_channels", "pg_cancel_backend",
+    "pg_terminate_backend", *ADVISORY,
 ))  # fmt: skip
 CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
 _PARAMETER = re.compile(r"\$[0-9]{1,9}")
@@ -140,7 +142,7 @@ def _kind(words: list[str]) -> tuple[str, str]:
     if first in _OWN:
         return OWN, first.upper()
     if first in _DDL:
-        noun = next((each for each in words[1:] if each not in ("or", "replace", "recursive", "unique")), "")
+        noun = next((each for each in words[1:] if each not in _ADJECTIVES), "")
         return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {noun:.20}".upper())
     depth, verb, writes = 0, first, first in _WRITES
     for before, word in pairwise(words) if first == "with" else ():
@@ -192,6 +194,18 @@ class Words:
         if not (word[:1].isidentifier() and "'" not in word) and not (len(word) > 2 and word[0] == '"' == word[-1]):
             raise self.wrong()
         return name(self.next())
+
+    def last_name(self) -> str:
+        name = self.name()
+        self.end()
+        return name
+
+    def query(self) -> Command:
+        """Returns the rest, which must be a statement for the store, and no schema change."""
+        query = self.command.part(self.at, len(self.command.tokens))
+        if query.kind in (OWN, DDL):
+            raise self.wrong()
+        return query
 
     def value(self) -> str | None:
         """Returns the text of a string, a number, a name or a parameter, or None for NULL."""

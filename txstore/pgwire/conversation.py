@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from nodes.errors import StoreError, TooLarge
+from nodes.errors import DID_NOT_HAPPEN, StoreError, TooLarge
+from nodes.requests import Column
 from txstore.pgwire import commands, portals
 from txstore.pgwire import settings as names
 from txstore.pgwire.commands import DDL, READ, WRITE, Command
@@ -21,15 +22,15 @@ from txstore.pgwire.session import Session
 from txstore.pgwire.statements import own
 from txstore.pgwire.store.rows import Row, Rows, size_of
 from txstore.pgwire.users import LONG_BYTES
-from txstore.pgwire.wire import binary, messages, types
+from txstore.pgwire.wire import messages, types
+from txstore.pgwire.wire.binary import Codecs
 from txstore.pgwire.wire.channel import Channel, Closed
-from txstore.pgwire.wire.messages import Fields
+from txstore.pgwire.wire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, Fields
 
 MOST_TOGETHER = 1_000
 MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values become
 
-QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D", b"E", b"S", b"X"
-_BEGIN_NOTHING = (b"H", b"C", b"d", b"c", b"f")  # Flush, Close, and the rest of a COPY that has failed
+_BEGIN_NOTHING = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
 ALWAYS_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
 _UNKNOWN = 705  # the type of a string literal
 
@@ -64,19 +65,22 @@ class Conversation:
         return True
 
     async def _handle(self, kind: bytes, body: bytes) -> None:
+        self._session.transactions.interrupts.forget()
         if kind in (QUERY, PARSE, BIND, EXECUTE):  # a failed check must not follow a statement that has committed
             await self._session.user.check()
-        await _HANDLERS[kind](self, Fields(body))
+        await _HANDLERS[kind](self, Fields(body, encoding=self._session.settings.encoding))
 
     async def _guarded(self, work: Awaitable[None]) -> bool:
         """Reports an error, which makes the transaction fail. Returns whether there was none."""
         try:
             await work
         except StoreError as error:
-            self._channel.send(messages.error(fields_of(error, self._session.transactions.is_partly_committed)))
+            if error.info.outcome == DID_NOT_HAPPEN:
+                self._channel.end_if_asked()
+            fields = fields_of(error, self._session.transactions.is_partly_committed)
+            self._channel.send(messages.error(fields, encoding=self._session.settings.encoding))
             self._undescribed = None
-            if (block := self._session.transactions.block) is not None:
-                block.is_failed = True
+            await self._session.transactions.fail()
             return False
         return True
 
@@ -86,8 +90,9 @@ class Conversation:
             await self._session.end_block(commits=True)
 
     async def _ready(self) -> None:
-        for name, value in self._session.settings.news():
-            self._channel.send(messages.framed(b"S", messages.strings(name, value)))
+        settings = self._session.settings
+        for name, value in settings.news():
+            self._channel.send(messages.framed(b"S", messages.strings(name, value, encoding=settings.encoding)))
         block = self._session.transactions.block
         self._session.notifications.set_idle(block is None)
         self._channel.send(messages.framed(b"Z", b"I" if block is None else b"E" if block.is_failed else b"T"))
@@ -114,7 +119,8 @@ class Conversation:
                 return
             if command.marks:
                 raise refusal("42P02", f"there is no parameter {command.marks[0].word}")
-            rows = await own.execute(session, portal := Portal(Prepared(command, []), is_alone=at == len(found) - 1))
+            is_alone = at == len(found) - 1 and not (command.kind == WRITE and self._may_lack_characters(command))
+            rows = await own.execute(session, portal := Portal(Prepared(command, []), is_alone=is_alone))
             count = await self._send_rows(rows)
             await (self._end_implicit_block() if portal.is_alone else self._channel.take_turns())
             self._complete(rows, count)
@@ -137,22 +143,32 @@ class Conversation:
         kinds = {each.kind for each in found}
         is_keyed = WRITE in kinds and self._session.settings[names.KEY] != ""
         is_one_shot = (kinds == {WRITE} or is_keyed) and not self._session.transactions.has_begun
-        return len(found) > 1 and (kinds == {DDL} or (is_one_shot and len(found) <= MOST_TOGETHER))
+        is_one_shot = is_one_shot and len(found) <= MOST_TOGETHER and not any(map(self._may_lack_characters, found))
+        return len(found) > 1 and (kinds == {DDL} or is_one_shot)
+
+    def _may_lack_characters(self, command: Command) -> bool:
+        """Returns whether the client's encoding can make the command fail after it has run."""
+        return command.returns_rows and not self._session.settings.encoding.is_unicode
 
     async def _send_rows(self, rows: Rows, given: Sequence[int] | None = None, most: int = 0) -> int:
         """Sends up to `most` rows, or all, and returns their number. `given` are the formats of the extended protocol,
         in which the client asks for the columns itself."""
-        channel, count = self._channel, 0
+        count = 0
         if rows.columns is not None:
             formats = formats_for(given or (), len(rows.columns))
-            encode = portals.encoder(rows.columns, formats)
+            oids = [types.oid_of(each) for each, format in zip(rows.columns, formats, strict=True) if format]
+            encode = portals.encoder(rows.columns, formats, await self._session.codecs(oids))
             if given is None:
-                channel.send(messages.columns(rows.columns, formats))
+                self._send_columns(rows.columns, ())
             async for batch in rows.batches(most):
                 size = size_of(batch) if BINARY in formats else 0
                 await self._session.send_part(rows, size, partial(_data_rows, encode, batch))
                 count += len(batch)
         return count
+
+    def _send_columns(self, columns: Sequence[Column] | None, given: Sequence[int]) -> None:
+        formats = formats_for(given, len(columns)) if columns else ()
+        self._channel.send(messages.columns(columns, formats, self._session.settings.encoding))
 
     def _complete(self, rows: Rows, count: int) -> None:
         tag = f"{rows.tag} {count}" if rows.is_counted else rows.tag
@@ -176,7 +192,8 @@ class Conversation:
             session.refuse_if_failed(command)
             with session.user.reserving(size):
                 work = len(command.sql) + 4 * len(oids)
-                statement.command = await session.user.convert(work, partial(_with_casts, command, oids))
+                casts = await session.user_types.casts(oids)
+                statement.command = await session.user.convert(work, partial(command.with_casts, casts))
                 statement.oids += [0] * (command.count - len(oids))
                 if command.kind in (READ, WRITE) and await self._channel.next_type() == SYNC:
                     await own.describe(session, replace(statement))  # the client only wants to see its errors
@@ -198,7 +215,8 @@ class Conversation:
         formats = formats_for(given, len(cells))
         if any(format == BINARY and not oid for format, oid in zip(formats, statement.oids, strict=True)):
             await own.describe(session, statement)
-        portal.params = await session.user.convert(fields.at, partial(_texts, cells, formats, statement.oids))
+        oids = [oid if format else types.TEXT for format, oid in zip(formats, statement.oids, strict=True)]
+        portal.params = await session.user.convert(fields.at, partial(_texts, cells, oids, await session.codecs(oids)))
         session.portals.put(name, portal, portal.size)
         self._channel.send(messages.BOUND)
 
@@ -207,8 +225,8 @@ class Conversation:
         fields.end()
         if kind == b"S":
             await own.describe(session, statement := session.statement(name))
-            formats = formats_for([], len(statement.columns or ()))
-            self._channel.send(messages.parameters(statement.oids) + messages.columns(statement.columns, formats))
+            self._channel.send(messages.parameters(statement.oids))
+            self._send_columns(statement.columns, ())
         elif kind != b"P":
             raise refusal("08P01", f"invalid DESCRIBE message subtype {kind[0]}")
         elif _may_wait(portal := session.portal(name)) and await self._channel.next_type() == EXECUTE:
@@ -219,8 +237,7 @@ class Conversation:
     async def _describe(self, portal: Portal) -> None:
         if portal.rows is None:
             await own.describe(self._session, portal.statement)
-        columns = portal.statement.columns if portal.rows is None else portal.rows.columns
-        self._channel.send(messages.columns(columns, formats_for(portal.formats, len(columns)) if columns else ()))
+        self._send_columns(portal.statement.columns if portal.rows is None else portal.rows.columns, portal.formats)
 
     async def _on_execute(self, fields: Fields) -> None:
         name, most = fields.string(), max(0, fields.integer())
@@ -247,7 +264,8 @@ class Conversation:
 
     async def _start(self, portal: Portal, command: Command, most: int) -> None:
         """A write must not commit before its rows are sent, if sending them can fail."""
-        may_fail = command.kind == WRITE and command.returns_rows and (most > 0 or portal.may_fail_after_running)
+        may_not_fit = most > 0 or portal.may_fail_after_running or self._may_lack_characters(command)
+        may_fail = command.kind == WRITE and command.returns_rows and may_not_fit
         portal.is_alone = _may_wait(portal) and not may_fail and await self._channel.next_type() == SYNC
         portal.rows = await own.execute(self._session, portal)
 
@@ -272,8 +290,8 @@ _HANDLERS: dict[bytes, Callable[[Conversation, Fields], Awaitable[None]]] = {
     BIND: Conversation._on_bind,
     DESCRIBE: Conversation._on_describe,
     EXECUTE: Conversation._on_execute,
-    b"C": Conversation._on_close,
-    b"H": Conversation._on_flush,
+    CLOSE: Conversation._on_close,
+    FLUSH: Conversation._on_flush,
     **dict.fromkeys((SYNC, b"d", b"c", b"f"), Conversation._on_nothing),
 }
 
@@ -292,20 +310,15 @@ def _may_wait(portal: Portal) -> bool:
     return command is not None and command.tag != "COPY"
 
 
-def _with_casts(command: Command, oids: Sequence[int]) -> Command:
-    return command.with_casts([types.cast_to(each) for each in oids])
-
-
 def _data_rows(encode: Callable[[Row], messages.Cells], rows: list[Row]) -> bytes:
     return b"".join([messages.row(encode(row)) for row in rows])
 
 
-def _texts(cells: messages.Cells, formats: Sequence[int], oids: Sequence[int]) -> list[str | None]:
+def _texts(cells: messages.Cells, oids: Sequence[int], codecs: Codecs) -> list[str | None]:
+    """A value in the text format has the id of TEXT, whose binary format is the same."""
     texts, size = list[str | None](), 0
-    for cell, format, oid in zip(cells, formats, oids, strict=True):
-        texts.append(
-            None if cell is None else binary.unpacked(oid, cell) if format == BINARY else messages.decoded(cell)
-        )
+    for cell, oid in zip(cells, oids, strict=True):
+        texts.append(None if cell is None else codecs.unpacked(oid, cell))
         if (size := size + len(texts[-1] or "")) > MOST_VALUE_BYTES:
             raise TooLarge(f"the parameters have over {MOST_VALUE_BYTES} characters")
     return texts

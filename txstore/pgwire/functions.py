@@ -22,6 +22,7 @@ _FUNCTIONS = {
     "txstore.fence": ((1,), "TEXT"), "pg_backend_pid": ((0,), "INT"), "pg_advisory_unlock_all": ((0,), "VOID"),
     "current_user": ((0,), "NAME"), "session_user": ((0,), "NAME"), "current_database": ((0,), "NAME"),
     "pg_notify": ((2,), "VOID"), "pg_listening_channels": ((0,), "TEXT"),
+    "pg_cancel_backend": ((1,), "BOOLEAN"), "pg_terminate_backend": ((1,), "BOOLEAN"),
 }  # fmt: skip
 _PG_DUMP = "from pg_settings where name = 'restrict_nonsystem_relation_kind'"  # it sets that, if it exists
 
@@ -32,17 +33,17 @@ class Call(NamedTuple):
     column: Column
 
 
-def calls_in(command: Command, params: Params) -> list[Call]:
-    """Returns [] if the store must run the statement."""
+def calls_in(command: Command, params: Params, pid: int) -> list[Call]:
+    """Returns [] if the store must run the statement. `pid` is the value of pg_backend_pid() as an argument."""
     if command.kind != OWN and command.tokens:
         with suppress(BadRequest):
             words = Words(command, params)
             words.expect("select")
             if words.take("* from pg_listening_channels"):
                 words.at -= 1
-            calls = [_call(words)]
+            calls = [_call(words, pid)]
             while words.take(","):
-                calls.append(_call(words))
+                calls.append(_call(words, pid))
             if words.take(_PG_DUMP) and calls[0].arguments[:1] == ["name"]:
                 calls[0].arguments[0] = "restrict_nonsystem_relation_kind"
             words.end()
@@ -50,7 +51,7 @@ def calls_in(command: Command, params: Params) -> list[Call]:
     return []
 
 
-def _call(words: Words) -> Call:
+def _call(words: Words, pid: int) -> Call:
     words.take("pg_catalog .")
     schema, name, arguments = "txstore." if words.take("txstore .") else "", words.name(), list[str | None]()
     if not name.endswith("_user"):
@@ -60,8 +61,8 @@ def _call(words: Words) -> Call:
                 words.expect(",")
             if name == "pg_notify" and not CONSTANT.match(words.peek()):
                 raise words.wrong()  # notifications.py has the store compute it
-            arguments.append(words.value())
-            words.take(":: text", ":: varchar")
+            arguments.append(str(pid) if words.take("pg_backend_pid ( )") else words.value())
+            words.take(":: text", ":: varchar", ":: int")
     counts, type = _FUNCTIONS.get(schema + name, ((), ""))
     if len(arguments) not in counts:
         raise words.wrong()
@@ -93,9 +94,25 @@ async def _value(session: Session, function: str, arguments: list[str | None]) -
         case "pg_notify", [channel, payload]:
             await session.notifications.order(NOTIFY, channel or "", payload or "")
             return ""
+        case "pg_cancel_backend" | "pg_terminate_backend", [number]:
+            return _stop(session, number or "", terminates=function == "pg_terminate_backend")
         case "pg_advisory_unlock_all", []:
             await session.transactions.locks.release(of_transaction=False)
             return ""
     name = session.user.account.name
     facts = {"current_user": name, "session_user": name, "current_database": DATABASE}
     return str(session.number) if function == "pg_backend_pid" else facts.get(function)
+
+
+def _stop(session: Session, number: str, terminates: bool) -> str:
+    """Cancels the statement of one of the user's sessions, or ends that session. Returns whether it exists."""
+    target = session.user.sessions.get(int(number)) if number.isdecimal() and len(number) <= 10 else None
+    if target is None:
+        session.transactions.warn("WARNING", "01000", f"you have no session {number:.20} on this SQL server")
+    elif terminates:
+        target.terminate("terminating connection due to administrator command")
+        session.channel.end_if_asked()
+    else:
+        target.cancel()
+        session.transactions.interrupts.refuse_if_interrupted()
+    return "f" if target is None else "t"

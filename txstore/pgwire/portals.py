@@ -10,7 +10,8 @@ from nodes.requests import Column
 from txstore.pgwire.commands import Command
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.store.rows import CELL_BYTES, Row, Rows
-from txstore.pgwire.wire import binary, messages, types
+from txstore.pgwire.wire import messages, types
+from txstore.pgwire.wire.binary import Codecs
 
 TEXT, BINARY = 0, 1
 
@@ -27,9 +28,9 @@ class Prepared:
     is_from_sql: bool = False  # PREPARE has made it
     made_at: int = field(default_factory=time.monotonic_ns)
 
-    def infer(self, inferred: list[str]) -> None:
+    def infer(self, inferred: list[int]) -> None:
         """Completes the description with the types that the store has found for the parameters."""
-        oids = [*map(types.oid_of, inferred), *[types.TEXT] * len(self.oids)]
+        oids = [*inferred, *[types.TEXT] * len(self.oids)]
         self.oids = [given or found for given, found in zip(self.oids, oids, strict=False)]
         self.is_described = True
 
@@ -73,10 +74,10 @@ def formats_for(given: Sequence[int], count: int) -> Sequence[int]:
     return given if len(given) == count else [given[0] if given else TEXT] * count
 
 
-def encoder(columns: Sequence[Column], formats: Sequence[int]) -> Callable[[Row], messages.Cells]:
+def encoder(columns: Sequence[Column], formats: Sequence[int], codecs: Codecs) -> Callable[[Row], messages.Cells]:
     """Returns the function that converts a row to these formats."""
-    if BINARY not in formats:
+    if BINARY not in formats and codecs.encoding.is_unicode:
         return lambda row: [None if each is None else each.encode() for each in row]
     pairs = zip(columns, formats, strict=True)
-    packers = [binary.packer(types.oid_of(each.type)) if format else str.encode for each, format in pairs]
+    packers = [codecs.packer(types.oid_of(each) if format else types.TEXT) for each, format in pairs]
     return lambda row: [None if each is None else pack(each) for pack, each in zip(packers, row, strict=True)]

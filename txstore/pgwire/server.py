@@ -118,17 +118,12 @@ class Server:
             parameters = await startup.first_words(channel, self._tls)
             if isinstance(parameters, startup.Cancellation):
                 if parameters.key in self._sessions:
-                    self._sessions[parameters.key].transactions.interrupts.interrupt()
+                    self._sessions[parameters.key].cancel()
                 return
             account = await startup.log_in(channel, parameters, self._tls)
             await self._require_upgrade()
         self._strangers.pop(channel, None)
-        user = self._admit(account)
-        user.connections += 1
-        try:
-            await self._converse(channel, user, startup.settings_in(parameters))
-        finally:
-            user.connections -= 1
+        await self._converse(channel, self._admit(account), startup.settings_in(parameters))
 
     async def _require_upgrade(self) -> None:
         """A node of version 0.2 would take the texts of parameters for values."""
@@ -140,14 +135,16 @@ class Server:
     def _admit(self, account: Account) -> User:
         user = self._users.setdefault(account.id, User(account))
         user.update(account)
-        if user.connections >= users.MOST_CONNECTIONS:
+        if len(user.sessions) >= users.MOST_CONNECTIONS:
             raise Fatal(f'the user "{account.name}" already has {users.MOST_CONNECTIONS} connections', "53300")
         if len(self._sessions) >= MOST_CONNECTIONS:
             raise Fatal(f"the server already has {MOST_CONNECTIONS} connections", "53300")
         return user
 
     async def _converse(self, channel: Channel, user: User, given: dict[str, str]) -> None:
-        number = 1 + secrets.randbelow(2**31 - 1)
+        number = 0
+        while not number or number in user.sessions:
+            number = secrets.randbelow(2**31)
         key = number.to_bytes(4, "big") + secrets.token_bytes(4)
         session = Session(user, number, channel, lambda: self._client(user.account.id), self._hub)
         for name, value in given.items():
@@ -155,9 +152,12 @@ class Server:
         channel.send(messages.framed(b"K", key))
         loop, abandon = asyncio.get_running_loop(), session.transactions.interrupts.abandon
         channel.on_closed = lambda: loop.call_later(ABANDONED_S, abandon)
-        self._sessions[key] = session
+        self._sessions[key] = user.sessions[number] = session
         try:
             await Conversation(channel, session).run()
         finally:
             del self._sessions[key]
-            await session.close()
+            try:
+                await session.close()
+            finally:
+                del user.sessions[number]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from nodes.client.aio import Cluster
-from nodes.errors import NotSupported, TooManyRequests
+from nodes.errors import NotSupported, StoreError, TooManyRequests
 from nodes.requests import Column, Result
 from txstore.pgwire import commands, functions
 from txstore.pgwire import settings as names
@@ -18,8 +18,10 @@ from txstore.pgwire.statements import advisory, notifications, session_views
 from txstore.pgwire.statements.listening import Hub
 from txstore.pgwire.store.rows import Rows, size_of_columns
 from txstore.pgwire.store.transactions import Params, Transactions
+from txstore.pgwire.store.user_types import UserTypes
 from txstore.pgwire.users import LONG_BYTES, Kept, User
 from txstore.pgwire.wire import messages, types
+from txstore.pgwire.wire.binary import Codecs
 from txstore.pgwire.wire.channel import Channel
 
 MOST_BYTES = 16 << 20  # of a message
@@ -40,6 +42,7 @@ class Session:
         )
         self.notifications = notifications.Notifications(user, number, channel, self.settings, self.transactions, hub)
         self.statements, self.portals = Kept[Prepared](user), Kept[Portal](user)
+        self.user_types = UserTypes(user, self.transactions)
         self._message_bytes = 0
 
     async def close(self) -> None:
@@ -47,15 +50,24 @@ class Session:
         self.notifications.stop()
         self.statements.clear()
         self.portals.clear()
+        self.user_types.clear()
         await self.transactions.roll_back()
         for of_transaction in (True, False):
             await self.transactions.locks.release(of_transaction)
 
     def _on_lock_lost(self) -> None:
         """In PostgreSQL, a session loses its advisory locks only together with its connection."""
-        words = "an advisory lock is lost, because its lease could not be renewed; the connection ends"
-        self.channel.send(messages.error(Fatal(words, "57P01").fields))
-        self.channel.close()
+        self.terminate("an advisory lock is lost, because its lease could not be renewed")
+
+    def cancel(self) -> None:
+        """Cancels the statement that is running, if there is one."""
+        self.transactions.interrupts.interrupt()
+
+    def terminate(self, reason: str) -> None:
+        """Rolls back and ends the connection. The client first learns the outcome of a commit that is under way."""
+        words = f"{reason}; the connection ends, and the outcome of a commit that has got no answer is unknown"
+        self.channel.ask_to_end(messages.error(Fatal(words, "57P01").fields))
+        self.transactions.interrupts.abandon()
 
     async def message(self) -> tuple[bytes, bytes]:
         """Returns the client's next message. A long one counts against the user's memory until the next call."""
@@ -79,7 +91,7 @@ class Session:
         statement, command = portal.statement, portal.statement.command
         assert command is not None, "an empty statement does not run"
         params = portal.params[: command.count]  # a client may declare more parameters than the text has
-        if calls := functions.calls_in(command, params):
+        if calls := functions.calls_in(command, params, self.number):
             rows = await functions.answer(self, calls)
         elif (call := advisory.call_in(command)) is not None:
             rows = await self._advisory(call, params)
@@ -94,6 +106,10 @@ class Session:
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
         return rows
 
+    async def codecs(self, oids: Iterable[int]) -> Codecs:
+        """Returns what converts the values of these types from and to the binary format."""
+        return Codecs(self.settings.encoding, await self.user_types.with_parts(oids))
+
     async def send_part(self, rows: Rows, size: int, encode: Callable[[], bytes]) -> None:
         """Encodes `size` bytes of the rows, and sends them. Both forms count for the user until the client reads."""
         with self.user.holding(rows.size):
@@ -106,26 +122,27 @@ class Session:
         transactions, seconds = self.transactions, self.settings.timeout_ms / 1000
         transactions.require_writer()
         key = await transactions.evaluate(call.key, params)
-        value = await transactions.interrupts.interruptible(lambda: transactions.locks.run(call, key, seconds))
+        run = partial(transactions.locks.run, call, key, seconds)
+        value = await (run() if call.unlocks else transactions.interrupts.interruptible(run))
         return Rows("SELECT", Result([call.column], [[value]]), is_counted=True)
 
     async def describe(self, statement: Prepared) -> None:
         """Finds the columns of a statement, and the types of its parameters."""
-        command, inferred = statement.command, list[str]()
+        command, inferred = statement.command, list[int]()
         if command is None or command.kind == DDL:
             statement.columns = None
-        elif calls := functions.calls_in(command, [""] * command.count):
+        elif calls := functions.calls_in(command, [""] * command.count, self.number):
             statement.columns = [each.column for each in calls]
         elif (call := advisory.call_in(command)) is not None:
             statement.columns = [call.column]
-            inferred = (await self.transactions.describe(call.key)).description.parameters
+            inferred = types.of_parameters(await self.transactions.describe(call.key))
         elif (sent := notifications.call_in(command)) is not None:
             statement.columns = [sent.column]
-            inferred = (await self.transactions.describe(sent.query)).description.parameters
+            inferred = types.of_parameters(await self.transactions.describe(sent.query))
         else:
             result = await self.transactions.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
-            inferred = result.description.parameters
+            inferred = types.of_parameters(result)
             if not statement.is_described:
                 self.user.hold_for(statement, size_of_columns(result.columns))
         statement.infer(inferred)
@@ -170,12 +187,17 @@ class Session:
 
     async def keep(self, name: str, portal: Portal) -> None:
         """Keeps a portal whose rows the client will fetch later."""
-        block = self.transactions.block
-        if portal.rows is not None and (portal.rows.tag == "FETCH" or (block is not None and block.open is not None)):
-            await portal.rows.load()
         self.portals.put(name, portal, portal.size)
-        if portal.rows is not None:
-            portal.rows.on_page = partial(self._count_again, name)
+        if (rows := portal.rows) is None:
+            return
+        rows.on_page = partial(self._count_again, name)
+        takes_locks = self.transactions.block is not None and self.transactions.block.open is not None
+        if rows.tag == "FETCH" or rows.can_scroll or takes_locks:
+            try:
+                await rows.load()
+            except StoreError:
+                self.portals.drop(name)
+                raise
 
     def _count_again(self, name: str) -> None:
         if (portal := self.portals.get(name)) is not None:
@@ -209,4 +231,4 @@ class Session:
 
 
 def _oids(columns: list[Column] | None) -> list[int]:
-    return [types.oid_of(each.type) for each in columns or ()]
+    return [types.oid_of(each) for each in columns or ()]

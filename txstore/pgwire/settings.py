@@ -1,4 +1,4 @@
-"""Keeps a session's settings. The nodes have no sessions, so most settings can have only one value."""
+"""Keeps a session's settings. The nodes have no sessions, so those that concern them travel with each statement."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from collections.abc import Callable
 from nodes import zones
 from nodes.client import arguments
 from nodes.errors import NotSupported
-from nodes.requests import MOST_STALENESS_MS
+from nodes.requests import MOST_STALENESS_MS, TimeSettings
 from nodes.version import VERSION
 from txstore.pgwire.errors import refusal
+from txstore.pgwire.wire import encodings
 
 MOST_TIMEOUT_MS = 1_800_000
 MOST_CHARACTERS = 200
@@ -26,6 +27,13 @@ REPORTED = (
 
 _UNITS_MS = {"": 1, "ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000}
 _SWITCHES = {**dict.fromkeys(("on", "true", "yes", "1"), "on"), **dict.fromkeys(("off", "false", "no", "0"), "off")}
+_INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
+_DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
+_DATE_FORMS = {"iso": "ISO", "sql": "SQL", "postgres": "Postgres", "german": "German"}
+_DATE_ORDERS = {
+    "ymd": "YMD", **dict.fromkeys(("dmy", "euro", "european"), "DMY"),
+    **dict.fromkeys(("mdy", "us", "noneuro", "noneuropean"), "MDY"),
+}  # fmt: skip
 
 Check = Callable[[str], str]
 """Returns the value to keep. Raises ValueError or KeyError for an invalid one, and NotSupported for a valid one."""
@@ -60,6 +68,22 @@ def _duration(most_ms: int, text: str) -> str:
     return str(min(_milliseconds(text), most_ms))
 
 
+def _date_style(text: str, current: str) -> str:
+    """The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY."""
+    words = {each.strip(' "').lower() for each in text.split(",")}
+    forms, orders = ({names[each] for each in words if each in names} for names in (_DATE_FORMS, _DATE_ORDERS))
+    if len(forms) > 1 or len(orders) > 1 or words - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
+        raise ValueError(text)
+    form, order = current.split(", ")
+    return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in words else order)}"
+
+
+def _interval_style(text: str) -> str:
+    if text.lower() not in _INTERVAL_STYLES:
+        raise ValueError(text)
+    return text.lower()
+
+
 def _search_path(text: str) -> str:
     if not {each.strip(' "') for each in text.split(",")} <= {"", "$user", "public", "pg_catalog"}:
         raise NotSupported(f"the value {text!r}: name other schemas than public in each statement")
@@ -82,11 +106,11 @@ _SETTABLE: dict[str, tuple[str, Check]] = {
     **{name: (value, str) for name, value in _WITHOUT_EFFECT.items()},
     "application_name": ("", str),
     "bytea_output": _only("hex", "hex"),
-    "client_encoding": _only("UTF8", "'?(utf[-_]?8|unicode|sql_ascii)'?"),
-    "datestyle": _only("ISO, MDY", "iso(, *(mdy|ymd))?"),
+    "client_encoding": ("UTF8", encodings.canonical),
+    "datestyle": ("ISO, MDY", str),
     "default_transaction_isolation": _SERIALIZABLE,
     "transaction_isolation": _SERIALIZABLE,
-    "intervalstyle": _only("postgres", "postgres"),
+    "intervalstyle": ("postgres", _interval_style),
     "standard_conforming_strings": _only("on", "on|true"),
     "timezone": ("UTC", zones.canonical),
     "search_path": ('"$user", public', _search_path),
@@ -103,7 +127,8 @@ Saved = tuple[dict[str, str], dict[str, str]]
 
 
 class Settings:
-    """Names are in lower case. `facts` are settings that the client cannot change."""
+    """Names are in lower case. `facts` are settings that the client cannot change. `times` and `encoding` follow from
+    the settings, and are kept because every statement needs them."""
 
     def __init__(self, user: str) -> None:
         self.facts = {"session_authorization": user, LAST_TRANSACTION: ""}
@@ -111,7 +136,13 @@ class Settings:
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
         self._local: dict[str, str] = {}
         self._reported: dict[str, str] = {}
+        self._on_change()
+
+    def _on_change(self) -> None:
         self._may_differ = True
+        self.encoding = encodings.ENCODINGS[self["client_encoding"]]
+        given = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
+        self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in given])
 
     def __contains__(self, name: str) -> bool:
         return name in _SETTABLE or name in _FIXED or name in self.facts
@@ -125,6 +156,7 @@ class Settings:
     def start_with(self, name: str, text: str) -> None:
         """Sets the value to which RESET returns."""
         self._initial[name] = _checked(name, text, self)
+        self._on_change()
 
     def set(self, name: str, text: str | None, is_local: bool = False) -> None:
         """None resets the value. Raises BadRequest."""
@@ -138,7 +170,7 @@ class Settings:
 
     def restore(self, saved: Saved) -> None:
         self._changed, self._local = saved
-        self._may_differ = True
+        self._on_change()
 
     def end_transaction(self) -> None:
         if self._local:
@@ -154,11 +186,6 @@ class Settings:
         return found
 
     @property
-    def zone(self) -> str:
-        """Returns the time zone as a `Statement` has it."""
-        return "" if self["timezone"] in ("UTC", "Etc/UTC", "GMT") else self["timezone"]
-
-    @property
     def timeout_ms(self) -> int:
         return int(self["statement_timeout"]) or MOST_TIMEOUT_MS
 
@@ -171,7 +198,7 @@ def _checked(name: str, text: str, settings: Settings) -> str:
     try:
         if len(text) > MOST_CHARACTERS:
             raise ValueError(text)
-        return _SETTABLE[name][1](text)
+        return _date_style(text, settings[name]) if name == "datestyle" else _SETTABLE[name][1](text)
     except (ValueError, KeyError):
         raise refusal("22023", f'invalid value for parameter "{name}": "{text:.80}"') from None
     except NotSupported as error:

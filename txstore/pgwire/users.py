@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 from weakref import WeakValueDictionary, finalize
 
 from django.contrib.auth.models import User as DjangoUser
@@ -45,6 +45,14 @@ class Account(NamedTuple):
     verifier: scram.Verifier | None
 
 
+class Stoppable(Protocol):
+    """A session offers this to the other sessions of its user."""
+
+    def cancel(self) -> None: ...
+
+    def terminate(self, reason: str) -> None: ...
+
+
 async def for_stranger(address: str, function: Callable[[], T]) -> T:
     """Runs a step of a log-in. The addresses take turns. Raises Unavailable."""
     async with _logging_in.setdefault(address, asyncio.Lock()):
@@ -77,7 +85,8 @@ class User:
 
     def __init__(self, account: Account) -> None:
         self.account = account
-        self.connections = self.kept_bytes = self.advisory_locks = 0
+        self.sessions: dict[int, Stoppable] = {}  # by their numbers
+        self.kept_bytes = self.advisory_locks = 0
         self.requests = asyncio.Semaphore(MOST_REQUESTS)
         self.turns = Turns()
         # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,

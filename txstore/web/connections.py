@@ -2,6 +2,9 @@
 
 A request must arrive within `read_s` seconds, and the caller must read its response as quickly. A large one gets more
 time while at least RATE bytes pass per second. `crowd.py` limits the number of connections.
+
+*Invariant*: an idle connection is closed without an answer. A browser opens connections in advance, and would
+mistake that answer for the response to its next request.
 """
 
 from __future__ import annotations
@@ -169,7 +172,7 @@ class Connection(HttpToolsProtocol):
         elif unread := self.transport.get_write_buffer_size():
             if self._is_stuck(now, self._sent - unread):
                 self.end()
-        elif self._is_arriving:
+        elif self._is_arriving and self.scope is not None:  # a request has begun
             if self._is_stuck(now, self._received):
                 self.send_400_response(f"The request did not arrive within {self._limits.read_s} s")
         elif now - self._since > (self._limits.idle_s if self.is_known else self._limits.read_s):

@@ -26,6 +26,7 @@ WHERE relkind IN ('r', 'v') AND nspname NOT IN ('pg_catalog', 'information_schem
     AND CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname = $1::text
 ORDER BY attnum"""
 
+_LOADED = "txstore_loaded"  # no user's sequence can have this name, which would hide it
 _JSONS = ("json", "jsonb")
 _PLAIN = ("boolean", "smallint", "integer", "bigint", "real", "double precision", "text", "character varying")
 _TIMES = ("timestamp without time zone", "timestamp with time zone")
@@ -68,7 +69,7 @@ class Layout:
         values = ", ".join(f"r.{each.sql}::{each.base}" if each.base in _JSONS else f"r.{each.sql}" for each in columns)
         head = f"INSERT INTO {self._sql} ({', '.join(each.sql for each in columns)}) OVERRIDING SYSTEM VALUE"
         insert, counted = f"{head} SELECT {values} FROM {_records(columns)}", [c for c in columns if c.sequence]
-        advance = f"WITH loaded AS (SELECT * FROM {_records(counted)}) SELECT {', '.join(map(_advance, counted))}"
+        advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(counted)}) SELECT {', '.join(map(_advance, counted))}"
         return [insert, advance] if counted else [insert]
 
     def selection(self, format: str) -> str:
@@ -86,7 +87,7 @@ def _records(columns: list[Column]) -> str:
 def _advance(column: Column) -> str:
     last, sign, within = ("max", ">=", "least") if column.rises else ("min", "<=", "greatest")
     name = (column.sequence or "").replace("'", "''")
-    loaded = f"(SELECT {last}({column.sql}) AS last FROM loaded) AS own"
+    loaded = f"(SELECT {last}({column.sql}) AS last FROM {_LOADED}) AS own"
     setting = f"setval('{name}', {within}(last, '{column.end}'::bigint))"
     return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {sign} last_value)"
 

@@ -15,7 +15,17 @@ from nodes.client.locks import table
 from nodes.client.locks.table import Claim, Wish
 from nodes.client.submission import Submission
 from nodes.client.surroundings import Deadline, Pauses
-from nodes.errors import UNKNOWN, BadRequest, ExpectationFailed, Forbidden, LockNotAvailable, StoreError, Unavailable
+from nodes.errors import (
+    UNDEFINED_TABLE,
+    UNKNOWN,
+    BadRequest,
+    ExpectationFailed,
+    Forbidden,
+    LockLost,
+    LockNotAvailable,
+    StoreError,
+    Unavailable,
+)
 from nodes.requests import Reply, Request, Statement
 
 OWN = "txstore."
@@ -66,14 +76,14 @@ class Leases:
         try:
             await self._repeated(table.renew(lease, self._asker.user, ttl))
         except StoreError as error:
-            raise table.lost(lease) if table.is_refusal(error) else error from None
+            raise LockLost.if_missed(error, table.name_of(lease)) from None
 
     async def release(self, lease: str) -> bool:
         """Returns False if it is certain that the lease had been deleted before."""
         try:
             reply, is_repeat = await self._repeated(table.release(lease, self._asker.user))
         except BadRequest as error:
-            if error.info.sqlstate != table.NO_TABLE:
+            if error.info.sqlstate != UNDEFINED_TABLE:
                 raise
             return False
         return is_repeat or reply.results_lost or reply.results[0].row_count > 0
@@ -82,7 +92,7 @@ class Leases:
         try:
             reply = await self.submit(table.listing(name, limit))
         except BadRequest as error:
-            if error.info.sqlstate != table.NO_TABLE:
+            if error.info.sqlstate != UNDEFINED_TABLE:
                 raise
             return []
         return [Claim.of(row) for row in reply.results[0].rows]
@@ -124,7 +134,7 @@ class _Taking:
             except StoreError as error:
                 failures += 1
                 is_unknown = error.info.outcome == UNKNOWN
-                if error.info.sqlstate == table.NO_TABLE:
+                if error.info.sqlstate == UNDEFINED_TABLE:
                     await self._create_table()
                 elif not (is_unknown or error.info.retryable):
                     raise

@@ -11,20 +11,18 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple, Protocol
 
 from nodes import ids
-from nodes.errors import BadRequest, ExpectationFailed, LockLost, StoreError
-from nodes.requests import CONDITION, Statement, Value
+from nodes.errors import BadRequest
+from nodes.requests import Statement, Value
 
 CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
     name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
     ticket BIGINT NOT NULL, expires BIGINT NOT NULL, PRIMARY KEY (name, claim)
 ) SHARD BY (name)"""
-NO_TABLE = "42P01"
 LAST = (1 << 63) - 1  # the ticket of a claim that has not queued
 LEASE_PATTERN = r"[0-9a-f]{32}[A-Za-z0-9_-]{2,400}"
 MOST_BYTES = 300  # of a name, and of a holder
@@ -116,26 +114,15 @@ def lease_id(wish: Wish, nonce: str) -> str:
     return wish.claim + nonce + base64.urlsafe_b64encode(wish.name.encode()).decode().rstrip("=")
 
 
-@contextmanager
-def fenced(fence: Fence) -> Iterator[list[Statement]]:
-    """Yields the conditions that check the fence, and turns their failure into LockLost."""
+def name_of(lease: str) -> str:
+    """Returns the name of the lease's lock."""
+    return str(_parts(lease)[0])
+
+
+def conditions_of(fence: Fence) -> list[Statement]:
+    """Returns the conditions of a request or a commit that check the fence."""
     given = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
-    leases = [each if isinstance(each, str) else each.lease for each in given]
-    try:
-        yield [_timed(_FENCE, _parts(lease), expect_rows=1) for lease in leases]
-    except StoreError as error:
-        if CONDITION in error.info.detail and is_refusal(error):
-            raise lost(leases[error.info.detail[CONDITION]], error.info.transaction) from None
-        raise
-
-
-def is_refusal(error: StoreError) -> bool:
-    return isinstance(error, ExpectationFailed) or error.info.sqlstate == NO_TABLE
-
-
-def lost(lease: str, transaction: str = "") -> LockLost:
-    words = f"the lease of the lock {_parts(lease)[0]!r} has expired or was released, so nothing happened"
-    return LockLost(f"{words}: take the lock again, and read your data again", transaction=transaction)
+    return [_timed(_FENCE, _parts(each if isinstance(each, str) else each.lease), expect_rows=1) for each in given]
 
 
 def check_text(what: str, text: object, may_be_empty: bool = False) -> None:

@@ -24,6 +24,8 @@ COUNTER_COLUMNS = (ColumnDef("one", BIGINT, True), ColumnDef("next", BIGINT, Tru
 
 _HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
 
+_RESERVED = ("_ts", "_end", "true", "false")  # the engine has the first two, and renames the others in a subquery
+
 
 class TypeNames(Names, Protocol):
     def type(self, id: str) -> str: ...
@@ -170,7 +172,7 @@ def _column(column: Column, old: ColumnDef | None, others: list[ColumnDef], name
     if old is not None:
         physical, before = old.physical, old.older_value
     else:
-        physical, taken = column.name, {"_ts", "_end", *(each.physical.lower() for each in others)}
+        physical, taken = column.name, {*_RESERVED, *(each.physical.lower() for each in others)}
         while physical.lower() in taken:  # the engine ignores case
             physical += "_"
         before = None if column.before is None else arrays.parse(column.before, types.parser(type))[0]
@@ -260,7 +262,7 @@ def _key(key: Key, item: Typed | None, names: TypeNames) -> IndexKey:
     unless_null = f"CASE WHEN num_nulls({key.sql}) = 0 THEN 1 END"
     if type.removesuffix("[]") in _HASHED or type in ("NUMERIC[]", "REAL[]", "DOUBLE PRECISION[]"):
         return IndexKey(f"hash_record_extended(ROW({key.sql}), 0) * {unless_null}", BIGINT)
-    if not type.isupper() and not names.is_enum(str(key.type)):
+    if not types.is_built_in(type) and not names.is_enum(str(key.type)):
         return IndexKey(f"0 * {unless_null}", BIGINT)
     return IndexKey(f"({key.sql})::text", TEXT)
 

@@ -13,6 +13,7 @@ import xxhash
 from msgspec.structs import replace
 
 from nodes.errors import BadRequest
+from nodes.requests import DEFAULT_TIMES, TimeSettings
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl.comparison import Comparison, Trial
 from nodes.sql.ddl.described import TypeNames
@@ -31,7 +32,7 @@ class Request(msgspec.Struct, array_like=True):
     now_us: int
     builder: str
     counters: dict[str, int] = {}
-    zone: str = ""  # the time zone of the statements, or "" for UTC
+    times: TimeSettings = DEFAULT_TIMES
 
 
 class SchemaChange(msgspec.Struct, array_like=True):

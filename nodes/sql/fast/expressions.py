@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from nodes.errors import StoreError
-from nodes.requests import Value
+from nodes.requests import TimeSettings, Value
 from nodes.sql import tree, types
 from nodes.sql.fast import operators
 from nodes.sql.plan import Texts
@@ -39,9 +39,9 @@ class Untranslatable(Exception):
 
 
 class Names(Protocol):
-    """Looks up the names behind the ids in a tree. `zone` is the time zone of its statement, or "" for UTC."""
+    """Looks up the names behind the ids in a tree. `times` are the settings of its statement."""
 
-    zone: str
+    times: TimeSettings
 
     def operator(self, id: str) -> str: ...
     def function(self, id: str) -> str: ...
@@ -220,7 +220,7 @@ class Scope:
     def _call(self, name: str, result: str, arguments: list[Node]) -> Typed | None:
         items, type = [_span(each) or self.translate(each) for each in arguments], types.NATIVE.get(int(result), "")
         constants = [item.constant for item in items]
-        template = operators.template(name, [item.type for item in items], constants, type, self.names.zone)
+        template = operators.template(name, [item.type for item in items], constants, type, self.names.times)
         _refuse_folding(items)
         if template == "{0}":
             return replace(items[0], type=type)

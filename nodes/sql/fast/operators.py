@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from nodes.requests import TimeSettings
 from nodes.sql.schema import (
     BIGINT,
     BOOLEAN,
@@ -90,13 +91,13 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
 }  # fmt: skip
 
 
-def template(name: str, types: Sequence[str], constants: Sequence[Any], result: str, zone: str) -> str | None:
-    """Returns the SQL of a call, or None if the shards cannot evaluate it. `zone` is "" for UTC."""
+def template(name: str, types: Sequence[str], constants: Sequence[Any], result: str, times: TimeSettings) -> str | None:
+    """Returns the SQL of a call, or None if the shards cannot evaluate it."""
     key = (name, *map(family, types))
-    if REAL in types or result == REAL:
+    if REAL in types or result == REAL or (key == ("text", TIMESTAMPTZ) and not times.shows_iso_dates):
         return None
-    if zone and TIMESTAMPTZ in (*types, result):
-        return _in_zone(key, constants, literal(zone))
+    if times.zone and TIMESTAMPTZ in (*types, result):
+        return _in_zone(key, constants, literal(times.zone))
     if key == ("int4", BIGINT) and types[0] != BIGINT:
         return _SAME
     if key in _INTEGER_RESULTS and result in INTEGERS:

@@ -37,7 +37,9 @@ def plan_fast(query: Node, table: TableDef | None, entries: Entries, names: Name
     assert table is not None, "a write has a table"
     result = [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]
     returning = f" RETURNING {', '.join(result)}" if result else ""
-    if kind != "delete" and (_is_checked_by_postgres(table, names.zone) or (kind == "insert" and table.has_hidden_key)):
+    if kind != "delete" and (
+        _is_checked_by_postgres(table, names.times.zone) or (kind == "insert" and table.has_hidden_key)
+    ):
         raise Untranslatable
     if kind == "insert":
         _refuse_ties(entries, table, table.visible, as_parent=False)

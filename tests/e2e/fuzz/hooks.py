@@ -13,6 +13,8 @@ from typing import Any
 import schemathesis
 from jsonschema import Draft202012Validator
 
+from nodes.requests import ACTIVE, UNDECIDED
+
 STATEMENTS: list[tuple[str, list[Any] | dict[str, Any]]] = [
     ("SELECT * FROM fuzzed ORDER BY id", []),
     ("SELECT count(*), sum(b), min(n), max(b) FROM fuzzed", []),
@@ -41,6 +43,7 @@ WITH_STATEMENTS = {
     "POST /api/v1/transactions": "Transaction",
     "POST /api/v1/transactions/{id}/statements": "Statements",
 }
+FATE = "GET /api/v1/transactions/{id}"
 # A membership change may be refused with these messages.
 OF_NODES = ("for 3 replicas", "there is a node")
 
@@ -86,8 +89,11 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
     """Drops a failure if a valid body was refused for a reason that the document cannot express.
 
     These reasons are the meaning of the SQL, a reused key (both have an SQLSTATE), the current nodes, a key for an
-    interactive transaction, and an integer with a decimal point. A 429 after many wrong tokens is fine too.
+    interactive transaction, and an integer with a decimal point. A 429 after many wrong tokens is fine too. So is
+    the fate of a transaction after DELETE, which ends the transaction and keeps its outcome.
     """
+    if failure.code == "ST301" and case.operation.label == FATE:
+        return response.json()["state"] in (ACTIVE, UNDECIDED)
     if failure.code == "ST401":
         return "got `429" not in failure.message
     if failure.code != "ST202" or response.status_code not in (400, 413, 422):

@@ -15,6 +15,16 @@ UPDATE "T" SET t = 2 WHERE "select" = 'a'
 DELETE FROM "T" a USING "T" b WHERE a.ctid < b.ctid AND a.t = b.t
 SELECT * FROM U&"\0054"
 SELECT * FROM "T"
+CREATE TABLE parents (id INT PRIMARY KEY, name TEXT UNIQUE)
+CREATE TABLE children (id INT PRIMARY KEY, parent INT REFERENCES parents ON DELETE CASCADE, t INT)
+INSERT INTO parents VALUES (1, 'a'), (2, 'b')
+INSERT INTO children VALUES (1, 1, 1), (2, 2, 2)
+DELETE FROM parents WHERE id = 1
+SELECT * FROM children
+CREATE TABLE truths (id INT PRIMARY KEY, "true" INT, "False" INT, true_ INT)
+INSERT INTO truths VALUES (1, 2, 3, 4)
+SELECT * FROM truths
+SELECT * FROM truths a JOIN truths b USING ("true", "False")
 CREATE TABLE größe (maß INT PRIMARY KEY)
 INSERT INTO public.größe VALUES (1)
 SELECT NULL::größe, cardinality('{}'::größe[]), maß FROM GRößE

@@ -15,7 +15,7 @@ from rest_framework.request import Request
 
 from nodes import requests
 from nodes.client import Cluster
-from nodes.client.locks.table import fenced
+from nodes.client.locks.table import conditions_of
 from nodes.errors import BadRequest, Forbidden
 from nodes.json_values import result_to_json, time_to_json
 from nodes.requests import ACTIVE, COMMITTED
@@ -214,9 +214,8 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
             with in_callers_trace(request.META):
                 done = transact(request.user, wanted, databases)
             return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
-        cluster = store.on_behalf_of(request.user)
-        with fenced(body.fence) as wanted.conditions:
-            return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
+        cluster, wanted.conditions = store.on_behalf_of(request.user), conditions_of(body.fence)
+        return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":
             raise

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +29,11 @@ class Call(NamedTuple):
     function: str
     key: Command
     column: Column
+
+    @property
+    def unlocks(self) -> bool:
+        """Such a call cannot be cancelled once it has begun, because nothing could undo it."""
+        return "unlock" in self.function
 
 
 class Use(NamedTuple):
@@ -74,7 +80,7 @@ class Locks:
         if "NULL" in numbers:
             return None
         name, use = f"advisory:{','.join(numbers)}", Use("shared" in call.function, "xact" in call.function)
-        if "unlock" in call.function:
+        if call.unlocks:
             return "t" if await self._unlock(name, use) else "f"
         if "try" in call.function:
             return "t" if await self._lock(name, use, 0.0) else "f"
@@ -88,10 +94,13 @@ class Locks:
             held.uses[Use(held.is_shared, of_transaction=True)] = 1
 
     async def release(self, of_transaction: bool) -> None:
-        """Ends all uses by the transaction, or all by the session."""
+        """Ends all uses by the transaction, or all by the session. If no node answers, the leases just expire."""
+        deadline = asyncio.get_running_loop().time() + TTL_S
         for name, held in list(self._held.items()):
             held.uses = Counter({use: n for use, n in held.uses.items() if use.of_transaction != of_transaction})
-            await self._release_if_unused(name)
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):  # a lock stops its renewal before it waits
+                    await self._release_if_unused(name)
 
     async def _lock(self, name: str, use: Use, seconds: float) -> bool:
         if name not in self._held and not await self._acquire(name, use.is_shared, seconds):

@@ -10,14 +10,15 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.errors import NotSupported, StoreError, TooLarge
+from nodes.requests import FIRST_TYPE_ID
 from txstore.pgwire import commands
 from txstore.pgwire.commands import DDL, OWN, Command, Words
 from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.session import Session
 from txstore.pgwire.store.rows import CELL_BYTES, Row, size_of
 from txstore.pgwire.store.transactions import Transactions
-from txstore.pgwire.wire import messages, types
-from txstore.pgwire.wire.copy_formats import MALFORMED, Format, Options, format_for
+from txstore.pgwire.wire import encodings, messages, types
+from txstore.pgwire.wire.copy_formats import MALFORMED, Binary, Csv, Format, Options, Text
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
 MOST_NAME_CHARACTERS = 200
@@ -57,7 +58,7 @@ async def copy(session: Session, words: Words, is_alone: bool) -> int:
     direction = words.take("to stdout", "from stdin") if query is None else words.take("to stdout")
     if not direction:
         raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
-    options = _options(words)
+    options = _options(words, Options(session.settings.encoding))
     if query is not None:
         return await _copy_out(session, query, options, is_alone)
     targets = await _targets(session.transactions, table, names)
@@ -71,9 +72,9 @@ def _parsed(sql: str) -> Command:
     return commands.split(sql)[0]._replace(may_read_catalogs=False)
 
 
-def _options(words: Words) -> Options:
+def _options(words: Words, options: Options) -> Options:
     """Reads the options in parentheses, or in the old form without them."""
-    options, escape = Options(), None
+    escape = None
     words.take("with")
     is_listed = words.take("(")
     while words.peek() not in ("", ")"):
@@ -93,7 +94,9 @@ def _options(words: Words) -> Options:
             options.has_header = value.lower() in ("on", "true", "1")
         elif name == "escape":
             escape = value
-        elif name != "freeze" and (name, value.lower().replace("-", "")) != ("encoding", "utf8"):
+        elif name == "encoding":
+            options.encoding = encodings.ENCODINGS[encodings.canonical(value)]
+        elif name != "freeze":
             raise NotSupported(f"the option {name.upper()} {value!r:.40} of COPY")
         words.take(",")
     if is_listed:
@@ -102,6 +105,12 @@ def _options(words: Words) -> Options:
     if escape not in (None, options.quote) or options.quote == (options.delimiter or ","):
         raise NotSupported("COPY with an ESCAPE that differs from QUOTE, or with a QUOTE that is the delimiter")
     return options
+
+
+async def _format(session: Session, options: Options, oids: list[int]) -> Format:
+    if options.format == "binary":
+        return Binary(oids, await session.codecs(oids))
+    return Csv(options) if options.format == "csv" else Text(options)
 
 
 async def _targets(transactions: Transactions, table: str, names: list[str]) -> list[Target]:
@@ -119,7 +128,7 @@ async def _copy_out(session: Session, query: Command, options: Options, is_alone
     channel, count = session.channel, 0
     if rows.columns is None:
         raise NotSupported("COPY of a statement without RETURNING")
-    format = format_for(options, [types.oid_of(each.type) for each in rows.columns])
+    format = await _format(session, options, [types.oid_of(each) for each in rows.columns])
     channel.send(messages.copy_begins(b"H", options.format == "binary", len(rows.columns)))
     if options.has_header and options.format != "binary":
         channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
@@ -144,8 +153,8 @@ async def _copy_in(session: Session, table: str, targets: list[Target], options:
     source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
     insert = _parsed(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {source}")
     transactions.refuse_if_read_only(insert)
-    oids = [int(each.oid) if types.cast_to(int(each.oid)) else types.TEXT for each in targets]
-    format, count = format_for(options, oids), 0
+    oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
+    format, count = await _format(session, options, oids), 0
     channel.send(messages.copy_begins(b"G", options.format == "binary", len(targets)))
     await channel.flush()
     async for batch in _batches(session, format):
@@ -197,9 +206,11 @@ async def _pieces(session: Session) -> list[memoryview]:
     """Returns the data of the client's next message, with the first piece last. An empty piece is the end."""
     kind, body = await session.message()
     if kind == b"f":
-        raise refusal("57014", f"COPY from stdin failed: {messages.Fields(body).string():.200}")
-    if kind not in (b"c", b"d", b"H", b"S"):
+        reason = messages.Fields(body, encoding=session.settings.encoding).string()
+        raise refusal("57014", f"COPY from stdin failed: {reason:.200}")
+    if kind not in (b"c", b"d", messages.FLUSH, messages.SYNC):
         raise Fatal(f"unexpected message type {kind[0]} during COPY from stdin")
+    session.transactions.interrupts.refuse_if_interrupted()
     if kind == b"c":
         return [memoryview(b"")]
     starts = range(0, len(body) if kind == b"d" else 0, BATCH_BYTES)

@@ -196,7 +196,9 @@ class Notifications:
 
     def _send_queued(self) -> None:
         if self._queue and self._is_idle and self._channel.has_room:
-            self._channel.send_now(b"".join([each.data for each in self._take_queued() if each.channel in self._since]))
+            wanted = [each.data for each in self._take_queued() if each.channel in self._since]
+            encoding = self._settings.encoding
+            self._channel.send_now(b"".join([messages.notification_in(encoding, each) for each in wanted]))
 
     def _take_queued(self) -> list[Message]:
         queue, self._queue = self._queue, []

@@ -1,4 +1,4 @@
-"""Runs the commands that concern only the session: transactions, settings, prepared statements and cursors."""
+"""Runs the commands that concern only the session, such as those for transactions, settings and prepared statements."""
 
 from __future__ import annotations
 
@@ -8,16 +8,14 @@ from nodes.errors import NotSupported
 from nodes.requests import Column
 from txstore.pgwire import commands
 from txstore.pgwire import settings as names
-from txstore.pgwire.commands import CONSTANT, DDL, ENDS, OWN, Command, Words
+from txstore.pgwire.commands import CONSTANT, DDL, ENDS, OWN, Words
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.session import Session
-from txstore.pgwire.statements import copying
+from txstore.pgwire.statements import copying, cursors
 from txstore.pgwire.statements.notifications import NAME_BYTES, NOTIFY, UNLISTEN
 from txstore.pgwire.store.rows import Rows
 from txstore.pgwire.wire import types
-
-MOST_FETCHED_ROWS = 2**31
 
 _LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 _PHRASES = {
@@ -46,20 +44,20 @@ async def describe(session: Session, statement: Prepared) -> None:
         statement.infer(inferred)
 
 
-async def _described(session: Session, words: Words, statement: Prepared) -> tuple[list[Column] | None, list[str]]:
+async def _described(session: Session, words: Words, statement: Prepared) -> tuple[list[Column] | None, list[int]]:
     """Returns the command's columns, and the types of its parameters."""
     match words.next():
         case "show":
             return [Column(_title(_setting_name(words)), "TEXT")], []
         case "fetch":
-            return _fetched(session, words)[0].columns, []
+            return cursors.fetched(session, words)[0].columns, []
         case "execute":
             target = _executable(session, words.name())
             await session.describe(target)
             return target.columns, []
         case "declare":
-            query = _declaration(words)[2].with_casts([types.cast_to(each) for each in statement.oids])
-            return None, (await session.transactions.describe(query)).description.parameters
+            query = cursors.declaration(words).query.with_casts(await session.user_types.casts(statement.oids))
+            return None, types.of_parameters(await session.transactions.describe(query))
     return None, []
 
 
@@ -89,23 +87,25 @@ async def _end(session: Session, words: Words, _: Portal) -> Rows:
         return Rows("ROLLBACK")
     chains, block = words.take("and chain", "and no chain") == "and chain", session.transactions.enter()
     words.end()
+    if chains and not block.is_explicit:
+        raise refusal("25P01", f"{words.command.tag} AND CHAIN can only be used in transaction blocks")
     if not block.is_explicit:
         session.transactions.warn("WARNING", "25P01", "there is no transaction in progress")
     is_committed = await session.end_block(commits)
-    if chains and block.is_explicit:
+    if chains:
         session.transactions.enter().is_explicit = True
         session.transactions.set_read_only(block.is_read_only)
     return Rows("COMMIT" if is_committed else "ROLLBACK")
 
 
 async def _savepoint(session: Session, words: Words, _: Portal) -> Rows:
-    session.transactions.save(_last_name(words))
+    session.transactions.save(words.last_name())
     return Rows("SAVEPOINT")
 
 
 async def _release(session: Session, words: Words, _: Portal) -> Rows:
     words.take("savepoint")
-    session.transactions.release(_last_name(words))
+    session.transactions.release(words.last_name())
     return Rows("RELEASE")
 
 
@@ -188,7 +188,7 @@ async def _notification(session: Session, words: Words, _: Portal) -> Rows:
     return Rows(verb)
 
 
-# -- prepared statements and cursors
+# -- prepared statements
 
 
 async def _prepare(session: Session, words: Words, _: Portal) -> Rows:
@@ -204,7 +204,7 @@ async def _prepare(session: Session, words: Words, _: Portal) -> Rows:
     words.expect(") as" if casts else "as")
     if session.statements.get(name) is not None:
         raise refusal("42P05", f'prepared statement "{name}" already exists')
-    query = _query(words).with_casts(casts)
+    query = words.query().with_casts(casts)
     statement = Prepared(query, [0] * max(query.count, len(casts)), is_from_sql=True)
     await session.describe(statement)
     session.statements.put(name, statement, statement.size)
@@ -235,56 +235,9 @@ async def _deallocate(session: Session, words: Words, _: Portal) -> Rows:
     if words.take("all"):
         session.statements.clear()
         return Rows("DEALLOCATE ALL")
-    session.statement(name := _last_name(words))
+    session.statement(name := words.last_name())
     session.statements.drop(name)
     return Rows("DEALLOCATE")
-
-
-async def _declare(session: Session, words: Words, declaring: Portal) -> Rows:
-    name, is_held, query = _declaration(words)
-    if not is_held and not session.transactions.enter().is_explicit:
-        raise refusal("25P01", "DECLARE CURSOR can only be used in transaction blocks")
-    if session.portals.get(name) is not None:
-        raise refusal("42P03", f'cursor "{name}" already exists')
-    casts = [types.cast_to(each) for each in declaring.statement.oids]
-    cursor = Portal(
-        Prepared(query.with_casts(casts), []), declaring.params, is_held=is_held, is_alone=declaring.is_alone
-    )
-    cursor.rows = await session.execute(cursor)
-    await session.keep(name, cursor)
-    return Rows("DECLARE CURSOR")
-
-
-async def _fetch(session: Session, words: Words, _: Portal) -> Rows:
-    rows, count = _fetched(session, words)
-    if words.command.tag == "FETCH":
-        return rows.part(count)
-    return Rows(f"MOVE {sum([len(batch) async for batch in rows.batches(count)])}")
-
-
-def _fetched(session: Session, words: Words) -> tuple[Rows, int]:
-    """Returns the rows of the cursor that FETCH or MOVE names, and how many it wants."""
-    words.take("forward", "next")
-    count = MOST_FETCHED_ROWS if words.take("all") else 1
-    if words.peek().isdecimal():
-        count = int(words.next().lstrip("0")[:10] or 0)
-    if not count or words.peek() in ("prior", "first", "last", "absolute", "relative", "backward", "-"):
-        raise NotSupported("a cursor that moves in another direction than forward")
-    words.take("from", "in")
-    name = _last_name(words)
-    if (cursor := session.portals.get(name)) is None or cursor.rows is None:
-        raise refusal("34000", f'cursor "{name}" does not exist')
-    return cursor.rows, count
-
-
-async def _close(session: Session, words: Words, _: Portal) -> Rows:
-    if words.take("all"):
-        session.portals.clear()
-        return Rows("CLOSE CURSOR ALL")
-    if session.portals.get(name := _last_name(words)) is None:
-        raise refusal("34000", f'cursor "{name}" does not exist')
-    session.portals.drop(name)
-    return Rows("CLOSE CURSOR")
 
 
 async def _copy(session: Session, words: Words, portal: Portal) -> Rows:
@@ -294,20 +247,14 @@ async def _copy(session: Session, words: Words, portal: Portal) -> Rows:
 _COMMANDS: dict[str, Callable[[Session, Words, Portal], Awaitable[Rows]]] = {
     **dict.fromkeys(("begin", "start"), _begin),
     **dict.fromkeys(ENDS, _end),
-    **dict.fromkeys(("fetch", "move"), _fetch),
+    **dict.fromkeys(("fetch", "move"), cursors.fetch),
     **dict.fromkeys(("analyze", "vacuum"), _nothing),
     **dict.fromkeys(("listen", "unlisten", "notify"), _notification),
     "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
     "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
-    "execute": _execute, "deallocate": _deallocate, "declare": _declare,
-    "close": _close, "copy": _copy,
+    "execute": _execute, "deallocate": _deallocate, "declare": cursors.declare,
+    "close": cursors.close, "copy": _copy,
 }  # fmt: skip
-
-
-def _last_name(words: Words) -> str:
-    name = words.name()
-    words.end()
-    return name
 
 
 def _setting_name(words: Words) -> str:
@@ -332,27 +279,6 @@ def _access_mode(words: Words) -> bool | None:
         else:
             words.expect(",", "deferrable", "not deferrable")
     return is_read_only
-
-
-def _declaration(words: Words) -> tuple[str, bool, Command]:
-    """Returns a cursor's name, whether it is held, and its query."""
-    name = words.name()
-    while not words.take("cursor"):
-        if words.peek() in ("scroll", "binary"):
-            raise NotSupported(f"a {words.peek().upper()} cursor")
-        words.expect("no scroll", "insensitive", "asensitive")
-    is_held = words.take("with hold", "without hold") == "with hold"
-    words.expect("for")
-    if (query := _query(words)).kind != commands.READ:
-        raise refusal("42P11", "a cursor must have a query that changes nothing")
-    return name, is_held, query
-
-
-def _query(words: Words) -> Command:
-    query = words.command.part(words.at, len(words.command.tokens))
-    if query.kind in (OWN, DDL):
-        raise words.wrong()
-    return query
 
 
 def _no_prepared_transactions() -> NotSupported:

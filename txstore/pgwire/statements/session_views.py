@@ -43,8 +43,8 @@ def filled(
     if sum([ROW_CHARACTERS + len(_text(each)) + len(each.oids) for each in listed]) > MOST_CHARACTERS:
         raise TooLarge("this session has too many cursors and prepared statements to list them: close some")
     cursors = [
-        {**_row(name, each.statement), "is_holdable": each.is_held, "is_binary": False, "is_scrollable": False,
-         "creation_time": _time_of(each.made_at)}
+        {**_row(name, each.statement), "is_holdable": each.is_held, "is_binary": False,
+         "is_scrollable": each.rows is not None and each.rows.can_scroll, "creation_time": _time_of(each.made_at)}
         for name, each in portals if name
     ]  # fmt: skip
     prepared = [

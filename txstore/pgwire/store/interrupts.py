@@ -24,22 +24,36 @@ class Interrupts:
     def __init__(self, client: Callable[[], Cluster]) -> None:
         self._client = client
         self._interrupt: Callable[[], object] | None = None
-        self._is_abandoned = False
+        self._is_abandoned = self._is_pending = False
 
     def interrupt(self) -> None:
-        """Cancels the running statement, if there is one. A COMMIT goes on."""
+        """Cancels the running statement: at once if it waits for the store, or else before it next does. A COMMIT goes
+        on."""
+        self._is_pending = self._interrupt is None
         if self._interrupt is not None:
             self._interrupt()
             self._interrupt = None
 
+    def forget(self) -> None:
+        """Call it when a statement begins, because an earlier request to cancel was not meant for it."""
+        self._is_pending = False
+
     def abandon(self) -> None:
-        """Cancels the running statement and all later ones."""
+        """Cancels the running statement and all later ones, including COMMIT."""
         self._is_abandoned = True
         self.interrupt()
 
-    async def interruptible(self, work: Callable[[], Awaitable[T]]) -> T:
+    def refuse_if_abandoned(self) -> None:
         if self._is_abandoned:
             raise cancelled()
+
+    def refuse_if_interrupted(self) -> None:
+        if self._is_pending or self._is_abandoned:
+            self._is_pending = False
+            raise cancelled()
+
+    async def interruptible(self, work: Callable[[], Awaitable[T]]) -> T:
+        self.refuse_if_interrupted()
         try:
             async with asyncio.timeout(None) as limit:
                 self._interrupt = lambda: limit.reschedule(0)
@@ -51,8 +65,7 @@ class Interrupts:
 
     async def fenced_if_interrupted(self, work: Callable[[], Awaitable[T]]) -> T:
         """A write may commit at any moment, so the store must decide whether cancelling it came in time."""
-        if self._is_abandoned:
-            raise cancelled()
+        self.refuse_if_interrupted()
         ids, cancelling = list[str](), list[asyncio.Task[None]]()
         attempt_ids.set(ids)
         self._interrupt = lambda: cancelling.append(asyncio.create_task(self._cancel(ids)))

@@ -20,13 +20,16 @@ ROWS_AT_ONCE = 500
 class Rows:
     """`columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it `is_counted`, the
     number of delivered rows belongs at its end. `next_page` reads the pages that follow the first `result`,
-    and `on_page` is called after each. `size` estimates the memory that this holds, in bytes."""
+    and `on_page` is called after each. `size` estimates the memory that this holds, in bytes. If it `can_scroll`, it
+    keeps the rows that it has delivered, and must `load` them all first."""
 
     def __init__(
         self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
     ) -> None:
         self.columns: list[Column] | None = None if result is None else result.columns
         self.tag, self.is_counted = tag, is_counted
+        self.can_scroll = False
+        self._passed, self._is_beyond = 0, False
         self.on_page: Callable[[], None] = lambda: None
         self._hold([] if result is None else result.rows)
         self._cursor, self._next_page = b"" if result is None else result.next, next_page
@@ -38,6 +41,15 @@ class Rows:
     @property
     def is_over(self) -> bool:
         return self._at >= len(self._rows) and not self._cursor
+
+    @property
+    def position(self) -> int:
+        """Returns the position of a cursor (cursors.py)."""
+        return self._passed + self._is_beyond
+
+    @property
+    def is_on_a_row(self) -> bool:
+        return self._passed > 0 and not self._is_beyond
 
     def _hold(self, rows: list[Row]) -> None:
         self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
@@ -51,8 +63,9 @@ class Rows:
                 self.on_page()
             batch = self._rows[self._at : self._at + min(left, ROWS_AT_ONCE)]
             self._at, left = self._at + len(batch), left - len(batch)
+            self._passed += len(batch)
             yield batch
-        if self.is_over:
+        if self.is_over and not self.can_scroll:
             self._hold([])
 
     def part(self, count: int) -> Rows:
@@ -60,11 +73,37 @@ class Rows:
 
         async def next_page(_: bytes) -> Result:
             nonlocal count
-            rows = [row async for batch in self.batches(min(count, ROWS_AT_ONCE)) for row in batch]
+            rows = [row async for batch in self.batches(min(count, ROWS_AT_ONCE)) for row in batch] if count else []
             count -= len(rows)
+            self._is_beyond |= count > 0 and self.is_over
             return Result(rows=rows, next=b"more" if count and not self.is_over else b"")
 
+        return self._fetch(next_page)
+
+    def _fetch(self, next_page: NextPage) -> Rows:
         return Rows("FETCH", Result(self.columns or [], next=b"more"), is_counted=True, next_page=next_page)
+
+    # -- if it can scroll
+
+    @property
+    def total(self) -> int:
+        return len(self._rows)
+
+    def seek(self, position: int) -> None:
+        self._at = self._passed = min(position, self.total)
+        self._is_beyond = position > self.total
+
+    def at_places(self, places: range) -> Rows:
+        """Returns the rows with these indexes as the result of FETCH."""
+
+        async def next_page(_: bytes) -> Result:
+            nonlocal places
+            some, places = places[:ROWS_AT_ONCE], places[ROWS_AT_ONCE:]
+            return Result(rows=[self._rows[at] for at in some], next=b"more" if places else b"")
+
+        return self._fetch(next_page)
+
+    # -- pages
 
     async def load(self) -> None:
         """Reads all pages now, so that they do not show what the transaction changes later. Raises TooLarge."""
@@ -73,8 +112,9 @@ class Rows:
             self._rows += page
             self.size += size_of(page)
             if self.size > MOST_LOADED_BYTES:
-                words = f"a cursor of a transaction that takes locks has at most {MOST_LOADED_BYTES >> 20} MiB"
-                raise TooLarge(f"{words}: use BEGIN READ ONLY")
+                words = f"this cursor has over {MOST_LOADED_BYTES >> 20} MiB"
+                raise TooLarge(f"{words}: declare it after BEGIN READ ONLY, and without SCROLL")
+            self.on_page()
 
     async def _page(self) -> list[Row]:
         assert self._next_page is not None, "a result with a cursor has more pages"

@@ -56,7 +56,7 @@ class Transactions:
 
     async def describe(self, command: Command) -> Result:
         """Returns the result's columns and the `description`, without running the statement."""
-        statement = Statement(command.sql, is_described=True, zone=self._settings.zone)
+        statement = Statement(command.sql, is_described=True, times=self._settings.times)
         request = Request([statement], self._settings.timeout_ms, read_only=True)
         return (await self._one_shot(request, [command])).results[0]
 
@@ -106,7 +106,7 @@ class Transactions:
         return [fetching.rows_of(command, result) for command, result in zip(commands, results, strict=True)]
 
     def _statement(self, command: Command, params: Params) -> Statement:
-        return Statement(command.sql, list(params), as_text=True, zone=self._settings.zone)
+        return Statement(command.sql, list(params), as_text=True, times=self._settings.times)
 
     @property
     def has_begun(self) -> bool:
@@ -281,6 +281,7 @@ class Transactions:
             else:
                 if last:
                     await block.open.submit(list(last))
+                self.interrupts.refuse_if_abandoned()
                 block.open.fence = self.locks.fence
                 reply = await block.open.commit()
             self._settings.facts[names.LAST_TRANSACTION], block.commit_ts = reply.id, reply.commit_ts
@@ -290,6 +291,14 @@ class Transactions:
             block.loss = error
             raise
         block.open = None
+
+    async def fail(self) -> None:
+        """Marks the block as failed. It loses its locks at once, unless it can still go back to a savepoint."""
+        if self.block is not None:
+            self.block.is_failed = True
+            if not self.block.savepoints:
+                await self._end(self.block)
+                await self.locks.release(of_transaction=True)
 
     async def roll_back(self) -> None:
         block, self.block = self.block, None

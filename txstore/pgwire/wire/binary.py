@@ -3,7 +3,7 @@
 The layouts are those of PostgreSQL's `send` and `recv` functions. psycopg has such converters, but they trust their
 input, and their Python values lose months and infinities.
 
-*Left out*: geometric types, bit strings, records, and the types of full-text search.
+*Left out*: geometric types, bit strings, anonymous records, and the types of full-text search.
 """
 
 from __future__ import annotations
@@ -11,22 +11,25 @@ from __future__ import annotations
 import ipaddress
 import re
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, time, timedelta
 from decimal import Decimal
 from functools import cache, partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from nodes.errors import NotSupported
+from nodes.errors import NotSupported, TooLarge
+from nodes.requests import FIRST_TYPE_ID
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.wire import messages, types
+from txstore.pgwire.wire.encodings import Encoding
 from txstore.pgwire.wire.messages import Fields
+from txstore.pgwire.wire.types import UserType
 
 MALFORMED = "22P03"
 
 _EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (a TIMESTAMPTZ counts from this time in UTC)
-_MICROSECOND, _DAY = timedelta(microseconds=1), timedelta(days=1)
+_MICROSECOND, _DAY, _CYCLE = timedelta(microseconds=1), timedelta(days=1), timedelta(days=146_097)
 _SPECIAL_NUMERICS = {"NaN": 0xC000, "Infinity": 0xD000, "-Infinity": 0xF000}
 _INTERVAL = re.compile(r"(?:(\S+) years? ?)?(?:(\S+) mons? ?)?(?:(\S+) days? ?)?(?:([+-]?)(\d+):(\d+):(\S+))?")
 _INFINITE_INTERVALS = {"infinity": (2**63 - 1, 2**31 - 1, 2**31 - 1), "-infinity": (-(2**63), -(2**31), -(2**31))}
@@ -36,7 +39,10 @@ _EMPTY, _HAS_LOWER, _HAS_UPPER, _NO_LOWER, _NO_UPPER = 1, 2, 4, 8, 16  # the fla
 _RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
 _MULTIRANGES = {4451: 3904, 4532: 3906, 4533: 3908, 4534: 3910, 4535: 3912, 4536: 3926}
 _RANGE = re.compile(r"[\[(][^\])]*+.")
-_MOST_DIMENSIONS, _MOST_ZEROS = 6, 100
+_FIELD = re.compile(r'((?:"[^"]*+")++|[^,)]*+)[,)]')
+_DOUBLED = re.compile(r'(["\\])\1')
+_TEXTS, _JSONB = (18, 19, 25, 114, 142, 1042, 1043, types.VOID), 3802
+_MOST_DIMENSIONS, _MOST_ZEROS, _MOST_GROWTH, _MOST_CHARACTERS = 6, 100, 10, 4 << 20
 
 
 class Codec(NamedTuple):
@@ -49,6 +55,16 @@ def _number(layout: str, parse: Callable[[str], Any]) -> Codec:
     return Codec(lambda text: form.pack(parse(text)), lambda data: str(form.unpack(data)[0]))
 
 
+def _since_epoch(text: str) -> timedelta:
+    """Python knows only the years 1 to 9999, but the calendar repeats every 400 years."""
+    digits, _, rest = text.removesuffix(" BC").partition("-")
+    if len(digits) < 4:
+        raise ValueError("the date is not in ISO 8601")
+    cycles, year = divmod((1 - int(digits) if text.endswith(" BC") else int(digits)) - _EPOCH.year, 400)
+    moment = datetime.fromisoformat(f"{_EPOCH.year + year}-{rest}")
+    return moment.replace(tzinfo=None) - _EPOCH - (moment.utcoffset() or timedelta()) + cycles * _CYCLE
+
+
 def _moment(layout: str, unit: timedelta, suffix: str = "") -> Codec:
     form = struct.Struct(f">{layout}")
     end = 1 << 8 * form.size - 1
@@ -58,8 +74,7 @@ def _moment(layout: str, unit: timedelta, suffix: str = "") -> Codec:
     def pack(text: str) -> bytes:
         if text in infinite:
             return form.pack(infinite[text])
-        moment = datetime.fromisoformat(text)
-        return form.pack((moment.replace(tzinfo=None) - _EPOCH - (moment.utcoffset() or timedelta())) // unit)
+        return form.pack(_since_epoch(text) // unit)
 
     def unpack(data: bytes) -> str:
         (count,) = form.unpack(data)
@@ -93,13 +108,15 @@ def _unpack_zoned_time(data: bytes) -> str:
 def _pack_interval(text: str) -> bytes:
     if text in _INFINITE_INTERVALS:
         return struct.pack(">qii", *_INFINITE_INTERVALS[text])
-    years, months, days, sign, *clock = _INTERVAL.match(text).groups("0")
+    if (found := _INTERVAL.fullmatch(text)) is None:
+        raise ValueError("the interval has another style")
+    years, months, days, sign, *clock = found.groups("0")
     return struct.pack(">qii", _micros(*clock) * (-1 if sign == "-" else 1), int(days), int(years) * 12 + int(months))
 
 
 def _unpack_interval(data: bytes) -> str:
     micros, days, months = fields = struct.unpack(">qii", data)
-    finite = f"{months} months {days} days {micros} microseconds"
+    finite = f"{months:+} months {days:+} days {micros:+} microseconds"  # in the SQL standard, one sign counts for all
     return next((word for word, each in _INFINITE_INTERVALS.items() if each == fields), finite)
 
 
@@ -138,13 +155,31 @@ def _pack_address(is_network: bool, text: str) -> bytes:
     )
 
 
-def _unpack_jsonb(data: bytes) -> str:
+def _unpack_jsonb(encoding: Encoding, data: bytes) -> str:
     if data[:1] != b"\1":
         raise ValueError("the version of the format is unknown")
-    return messages.decoded(data[1:])
+    return encoding.decode(data[1:])
+
+
+def _too_long() -> TooLarge:
+    return TooLarge(
+        f"a binary value has a text of over {_MOST_CHARACTERS} characters, or {_MOST_GROWTH} times its size"
+    )
+
+
+def _listed(texts: Iterable[str], data: bytes) -> str:
+    """Joins the parts of the value `data`. Each level of nesting doubles their quotes, so it limits their length."""
+    found, room = [], min(_MOST_GROWTH * len(data), _MOST_CHARACTERS)
+    for text in texts:
+        if (room := room - len(text)) < 0:
+            raise _too_long()
+        found.append(text)
+    return ",".join(found)
 
 
 def _quoted(text: str) -> str:
+    if len(text) > _MOST_CHARACTERS:
+        raise _too_long()
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
@@ -194,16 +229,21 @@ def _pack_array(oid: int, element: Codec, text: str) -> bytes:
     return struct.pack(">iiI", len(sizes), None in values, oid) + shape + messages.cells(values)
 
 
+def _differ(given: int, oid: int) -> bool:
+    """As in PostgreSQL, only built-in types must match. asyncpg sends a domain under the id of its base type."""
+    return given != oid and max(given, oid) < FIRST_TYPE_ID
+
+
 def _unpack_array(oid: int, element: Codec, data: bytes) -> str:
     fields = Fields(data, MALFORMED)
     dimensions, _, given = fields.integer(), fields.integer(), fields.integer()
-    if not 0 <= dimensions <= _MOST_DIMENSIONS or given != oid:
+    if not 0 <= dimensions <= _MOST_DIMENSIONS or _differ(given, oid):
         raise ValueError("the dimensions or the type of the elements are wrong")
     shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
 
     def read(depth: int) -> str:
         if depth < dimensions:
-            return "{" + ",".join([read(depth + 1) for _ in range(shape[depth][0])]) + "}"
+            return "{" + _listed((read(depth + 1) for _ in range(shape[depth][0])), data) + "}"
         cell = fields.cell()
         return "NULL" if cell is None else _quoted(element.unpack(cell))
 
@@ -214,8 +254,31 @@ def _unpack_array(oid: int, element: Codec, data: bytes) -> str:
     return "".join([f"[{first}:{first + size - 1}]" for size, first in shape]) + f"={text}"
 
 
+def _pack_record(fields: Sequence[tuple[int, Codec]], text: str) -> bytes:
+    parts, values = [len(fields).to_bytes(4, "big")], _FIELD.finditer(text, 1) if fields else ()
+    for (oid, codec), found in zip(fields, values, strict=True):
+        value = _DOUBLED.sub(r"\1", found[1][1:-1]) if found[1].startswith('"') else found[1] or None
+        parts += [oid.to_bytes(4, "big"), messages.cells([None if value is None else codec.pack(value)])]
+    return b"".join(parts)
+
+
+def _unpack_record(fields: Sequence[tuple[int, Codec]], data: bytes) -> str:
+    given = Fields(data, MALFORMED)
+    if given.integer() != len(fields):
+        raise ValueError("the number of fields is wrong")
+
+    def read(oid: int, codec: Codec) -> str:
+        if _differ(given.integer(), oid):
+            raise ValueError("the type of a field is wrong")
+        cell = given.cell()
+        return "" if cell is None else _quoted(codec.unpack(cell))
+
+    text = _listed((read(*each) for each in fields), data)
+    given.end()
+    return f"({text})"
+
+
 _CODECS = {
-    **dict.fromkeys((18, 19, 25, 114, 142, 1042, 1043, types.VOID), Codec(str.encode, messages.decoded)),
     16: Codec(lambda text: bytes([text == "t"]), lambda data: "t" if struct.unpack("?", data)[0] else "f"),
     17: Codec(lambda text: bytes.fromhex(text[2:]), lambda data: f"\\x{data.hex()}"),
     20: _number("q", int),
@@ -237,42 +300,70 @@ _CODECS = {
     1266: Codec(_pack_zoned_time, _unpack_zoned_time),
     1700: Codec(_pack_numeric, _unpack_numeric),
     2950: Codec(lambda text: UUID(text).bytes, lambda data: str(UUID(bytes=data))),
-    3802: Codec(lambda text: b"\1" + text.encode(), _unpack_jsonb),
 }
 
 
+def _array(oid: int, element: Codec) -> Codec:
+    return Codec(partial(_pack_array, oid, element), partial(_unpack_array, oid, element))
+
+
 @cache
-def _codec(oid: int) -> Codec:
+def _built_in(oid: int, encoding: Encoding) -> Codec:
+    if oid in _TEXTS:
+        return Codec(encoding.encode, encoding.decode)
+    if oid == _JSONB:
+        return Codec(lambda text: b"\1" + encoding.encode(text), partial(_unpack_jsonb, encoding))
     if oid in _RANGES:
-        element = _codec(_RANGES[oid])
+        element = _built_in(_RANGES[oid], encoding)
         return Codec(partial(_pack_range, element), partial(_unpack_range, element))
     if oid in _MULTIRANGES:
-        element = _codec(_MULTIRANGES[oid])
+        element = _built_in(_MULTIRANGES[oid], encoding)
         return Codec(partial(_pack_multirange, element), partial(_unpack_multirange, element))
     if oid in types.ELEMENTS:
-        arguments = types.ELEMENTS[oid], _codec(types.ELEMENTS[oid])
-        return Codec(partial(_pack_array, *arguments), partial(_unpack_array, *arguments))
+        return _array(types.ELEMENTS[oid], _built_in(types.ELEMENTS[oid], encoding))
     if oid not in _CODECS:
         raise NotSupported(f"the binary format of the type {types.NAMES.get(oid, oid)}: cast the value to text")
     return _CODECS[oid]
 
 
-def packer(oid: int) -> Callable[[str], bytes]:
-    """Returns the function that converts PostgreSQL's text of a value. Both raise BadRequest."""
-    pack = _codec(oid).pack
+class Codecs:
+    """Converts the values of one statement, which may have these `user_types`. The methods raise BadRequest."""
 
-    def packed(text: str) -> bytes:
+    def __init__(self, encoding: Encoding, user_types: Mapping[int, UserType]) -> None:
+        self.encoding, self._user_types = encoding, user_types
+        self._made: dict[tuple[int, int], Codec] = {}
+
+    def packer(self, oid: int) -> Callable[[str], bytes]:
+        """Returns the function that converts PostgreSQL's text of a value."""
+        pack = self._codec(oid).pack
+
+        def packed(text: str) -> bytes:
+            try:
+                return pack(text)
+            except (ValueError, OverflowError):
+                advice = "cast it to text, or RESET DateStyle and IntervalStyle"
+                raise NotSupported(f"the binary format of the value {text!r:.60}: {advice}") from None
+
+        return packed
+
+    def unpacked(self, oid: int, data: bytes) -> str:
+        """Returns a text that PostgreSQL reads as this value."""
         try:
-            return pack(text)
-        except ValueError:
-            raise NotSupported(f"the binary format of the value {text!r:.60}: cast it to text") from None
+            return self._codec(oid).unpack(data)
+        except (ValueError, IndexError, OverflowError, struct.error) as error:
+            raise refusal(MALFORMED, f"incorrect binary data format for the type {oid}: {error}") from None
 
-    return packed
+    def _codec(self, oid: int, depth: int = 0) -> Codec:
+        if oid not in self._user_types or depth >= types.MOST_DEPTH:
+            return _built_in(oid, self.encoding)
+        if (oid, depth) not in self._made:
+            self._made[oid, depth] = self._of_user(self._user_types[oid], depth)
+        return self._made[oid, depth]
 
-
-def unpacked(oid: int, data: bytes) -> str:
-    """Returns a text that PostgreSQL reads as this value. Raises BadRequest."""
-    try:
-        return _codec(oid).unpack(data)
-    except (ValueError, IndexError, OverflowError, struct.error) as error:
-        raise refusal(MALFORMED, f"incorrect binary data format for the type {oid}: {error}") from None
+    def _of_user(self, type: UserType, depth: int) -> Codec:
+        parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
+        if type.kind == types.COMPOSITE:
+            return Codec(partial(_pack_record, parts), partial(_unpack_record, parts))
+        if type.kind == types.ARRAY:
+            return _array(*parts[0])
+        return parts[0][1] if type.kind == types.DOMAIN else _built_in(types.TEXT, self.encoding)

@@ -12,8 +12,10 @@ from typing import Any
 
 from txstore.pgwire.errors import Fatal
 from txstore.pgwire.turns import Turns
+from txstore.pgwire.wire.messages import CLOSE, FLUSH, SYNC
 
 READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
+_AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
 
 
 class Closed(Exception):
@@ -34,8 +36,9 @@ class Channel(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
         self._unsent: list[bytes] = []
-        self._unsent_bytes = self._wanted = 0
+        self._unsent_bytes = self._wanted = self._read_since_farewell = 0
         self._is_full = self._is_paused = False
+        self._farewell = b""
         self._waiter: asyncio.Future[None] | None = None
 
     # -- reading
@@ -47,6 +50,9 @@ class Channel(asyncio.Protocol):
     async def message(self, most_bytes: int) -> tuple[bytes, bytes]:
         """Returns the type and the body of the next message."""
         kind = await self.next_type()
+        self._read_since_farewell += bool(self._farewell)
+        if kind not in _AFTER_COMMIT or self._read_since_farewell > len(_AFTER_COMMIT):
+            self.end_if_asked()
         return kind, await self._body(1, most_bytes)
 
     async def next_type(self) -> bytes:
@@ -77,6 +83,7 @@ class Channel(asyncio.Protocol):
             await self._wait()
 
     async def _wait(self) -> None:
+        self.end_if_asked()
         if self.is_closed:
             raise Closed
         self._waiter = self._loop.create_future()
@@ -119,6 +126,18 @@ class Channel(asyncio.Protocol):
         if not self.is_closed and not self._transport.is_closing():
             self._write()
             self._transport.abort()
+
+    def ask_to_end(self, farewell: bytes) -> None:
+        """Ends the connection with this message when it next waits, or reads more than the end of a commit."""
+        self._farewell = farewell
+        self._wake()
+
+    def end_if_asked(self) -> None:
+        """Raises Closed after `ask_to_end`."""
+        if self._farewell:
+            self.send(self._farewell)
+            self.close()
+            raise Closed
 
     async def encrypt(self, context: ssl.SSLContext) -> None:
         """Accepts a request for TLS. Bytes that came before the handshake could be those of a man in the middle."""

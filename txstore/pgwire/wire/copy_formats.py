@@ -15,7 +15,9 @@ from typing import AnyStr
 from nodes.errors import BadRequest
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.store.rows import Row
-from txstore.pgwire.wire import binary, messages
+from txstore.pgwire.wire import messages
+from txstore.pgwire.wire.binary import Codecs
+from txstore.pgwire.wire.encodings import UTF8, Encoding
 
 MALFORMED = "22P04"
 MOST_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split
@@ -31,6 +33,7 @@ _ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|(.))", re.S)
 class Options:
     """An empty delimiter, and a `null` of None, stand for the format's default."""
 
+    encoding: Encoding
     format: str = "text"
     delimiter: str = ""
     null: str | None = None
@@ -65,6 +68,7 @@ class _Lines(Format):
     def __init__(self, options: Options, delimiter: str, null: str, line: bytes) -> None:
         self._delimiter, self._null = options.delimiter or delimiter, null if options.null is None else options.null
         self._line, self._skips = re.compile(line, re.S), options.has_header
+        self._encoding = options.encoding
 
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         if is_last and data and not data.endswith(b"\n"):
@@ -74,7 +78,7 @@ class _Lines(Format):
             at, line = found.end(), found[1]
             self.is_finished = line == END
             if not self._skips and not self.is_finished:
-                rows.append(self._fields(line))
+                rows.append(self._fields(line if self._encoding.is_unicode else self._encoding.decode(line).encode()))
             self._skips = False
         self._consume(data, at)
         if is_last and data:
@@ -94,14 +98,14 @@ class Text(_Lines):
 
     def write(self, row: Row) -> bytes:
         fields = [self._null if each is None else each.translate(self._escapes) for each in row]
-        return f"{self._delimiter.join(fields)}\n".encode()
+        return self._encoding.encode(f"{self._delimiter.join(fields)}\n")
 
     def _fields(self, line: bytes) -> Row:
         if b"\\" not in line:
-            texts = messages.decoded(line).split(self._delimiter, MOST_FIELDS)
+            texts = UTF8.decode(line).split(self._delimiter, MOST_FIELDS)
             return [None if each == self._null else each for each in texts]
         null, fields = self._null.encode(), _found(self._field, line + self._delimiter.encode())
-        return [None if each == null else messages.decoded(_ESCAPE.sub(_unescaped, each)) for each in fields]
+        return [None if each == null else UTF8.decode(_ESCAPE.sub(_unescaped, each)) for each in fields]
 
 
 def _found(field: re.Pattern[AnyStr], line: AnyStr) -> list[AnyStr]:
@@ -124,7 +128,8 @@ class Csv(_Lines):
         self._quoted = re.compile(rf"{quote}((?:[^{quote}]++|{quote}{quote})*+){quote}")
 
     def write(self, row: Row) -> bytes:
-        return f"{self._delimiter.join([self._null if each is None else self._text(each) for each in row])}\n".encode()
+        fields = [self._null if each is None else self._text(each) for each in row]
+        return self._encoding.encode(f"{self._delimiter.join(fields)}\n")
 
     def _text(self, value: str) -> str:
         if value != self._null and not self._special.search(value):
@@ -132,7 +137,7 @@ class Csv(_Lines):
         return self._quote + value.replace(self._quote, self._quote * 2) + self._quote
 
     def _fields(self, line: bytes) -> Row:
-        fields = _found(self._field, messages.decoded(line) + self._delimiter)
+        fields = _found(self._field, UTF8.decode(line) + self._delimiter)
         return [None if each == self._null else self._quoted.sub(self._unquoted, each) for each in fields]
 
     def _unquoted(self, found: re.Match[str]) -> str:
@@ -142,8 +147,8 @@ class Csv(_Lines):
 class Binary(Format):
     start, finish = _SIGNATURE + bytes(8), b"\xff\xff"
 
-    def __init__(self, oids: Sequence[int]) -> None:
-        self._oids, self._packers = oids, [binary.packer(each) for each in oids]
+    def __init__(self, oids: Sequence[int], codecs: Codecs) -> None:
+        self._oids, self._codecs, self._packers = oids, codecs, [codecs.packer(each) for each in oids]
         self._has_begun = False
 
     def write(self, row: Row) -> bytes:
@@ -168,14 +173,8 @@ class Binary(Format):
             at, self.is_finished = fields.at, count == 0xFFFF
             if cells is not None:
                 pairs = zip(self._oids, cells, strict=True)
-                rows.append([None if cell is None else binary.unpacked(oid, cell) for oid, cell in pairs])
+                rows.append([None if cell is None else self._codecs.unpacked(oid, cell) for oid, cell in pairs])
             elif not self.is_finished:
                 raise refusal(MALFORMED, f"row field count is {count}, expected {len(self._oids)}")
         self._consume(data, at)
         return rows
-
-
-def format_for(options: Options, oids: Sequence[int]) -> Format:
-    if options.format == "binary":
-        return Binary(oids)
-    return Csv(options) if options.format == "csv" else Text(options)

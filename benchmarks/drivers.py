@@ -1,0 +1,104 @@
+"""Measures the SQL server through psycopg. The peer is one PostgreSQL server with a synchronous standby.
+
+Both sides get the same clients. A transfer is BEGIN, two UPDATEs and COMMIT, in four round trips. A read is one SELECT
+by key, outside a transaction.
+"""
+
+from __future__ import annotations
+
+import argparse
+import resource
+from contextlib import ExitStack
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import make_conninfo
+
+from benchmarks import contended, store
+from benchmarks.postgres import Standby
+from tests.e2e.cluster import memory_kb
+from tests.pgwire.site import SqlServer
+
+TRANSFERS, READS = "transfers", "reads"
+CONNECTIONS = 1_000
+
+_MODULES = {TRANSFERS: "drivers", READS: "queries"}  # these have the clients
+
+
+class Sql(store.Store):
+    """This subject is a cluster with three replicas, and its SQL server. `work` is TRANSFERS or READS."""
+
+    def __init__(self, directory: Path, work: str) -> None:
+        super().__init__(directory, replicas=3, multiplexed=False)
+        self.name, self.is_durable, self._work = f"sql-{work}", work == TRANSFERS, work
+        self._running = ExitStack()
+
+    def start(self) -> None:
+        super().start()
+        self.server = SqlServer(self.cluster)
+        self.server.web.prepare()
+        self._running.enter_context(self.server)
+
+    def pids(self) -> list[int]:
+        return [*super().pids(), self.server.process.pid]
+
+    def arguments(self) -> dict[str, Any]:
+        return {"module": _MODULES[self._work], "dsn": make_conninfo(**self.server.options())}
+
+    def stop(self) -> None:
+        try:
+            self._running.close()
+        finally:
+            super().stop()
+
+
+class Replicated(contended.Serializable):
+    """This subject is the peer. Its clients use PostgreSQL's default isolation level."""
+
+    replicas = 2
+
+    def __init__(self, directory: Path, work: str) -> None:
+        super().__init__(directory)
+        self.name, self.is_durable, self._work = f"standby-{work}", work == TRANSFERS, work
+        self.standby = Standby(directory / "p2", self.server)
+
+    def start(self) -> None:
+        super().start()
+        self.standby.start()
+
+    def facts(self) -> dict[str, Any]:
+        return {"servers": [self.server.settings(), self.standby.settings()], "replicas": self.replicas}
+
+    def pids(self) -> list[int]:
+        return super().pids() + self.standby.pids()
+
+    def arguments(self) -> dict[str, Any]:
+        return {"module": _MODULES[self._work], "dsn": self.server.dsn}
+
+    def stop(self) -> None:
+        super().stop()
+        self.standby.stop()
+
+
+def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[contended.Transfers]:
+    def client(rng: Random) -> contended.Transfers:
+        return contended.Transfers(psycopg.connect(arguments["dsn"]), lambda: store.draw_accounts(rows, rng))
+
+    return [client(Random(f"{process}-{number}")) for number in range(clients)]
+
+
+def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
+    """Opens connections that each read one row and stay. Returns their number (`open`), and by how many kB each makes
+    the SQL server grow (`idle_kb`)."""
+    subject, count = Sql(directory, READS), min(CONNECTIONS, options.rows)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with ExitStack() as stack:
+        stack.callback(subject.stop)
+        subject.start()
+        subject.load(count, balance=1)
+        before = memory_kb(subject.server.process.pid, "VmRSS")
+        for id in range(1, count + 1):
+            stack.enter_context(subject.server.connect()).execute("SELECT balance FROM accounts WHERE id = %s", [id])
+        return {"open": count, "idle_kb": round((memory_kb(subject.server.process.pid, "VmRSS") - before) / count, 1)}

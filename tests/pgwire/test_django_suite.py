@@ -1,0 +1,17 @@
+"""Runs the modules of Django's own test suite that most applications rely on. `make django-suite` runs them all."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.atomic_django import fetch
+from tests.pgwire.django_suite import run
+
+SELECTION = "basic aggregation annotations bulk_create expressions get_or_create lookup many_to_many queries update"
+
+
+@pytest.mark.timeout(900)
+def test_a_selection_of_djangos_tests_passes() -> None:
+    counts, failures = run(fetch(), SELECTION.split())
+    assert failures == []
+    assert counts["ran"] - counts["skipped"] - counts["listed"] > 1_200

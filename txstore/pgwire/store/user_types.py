@@ -1,0 +1,61 @@
+"""Looks up the enums, composite types and domains behind the ids that a session's messages have.
+
+An id never gets another definition, except for more labels of an enum. So a session asks only once for each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from nodes.errors import NotSupported
+from nodes.requests import FIRST_TYPE_ID
+from txstore.pgwire.commands import split
+from txstore.pgwire.store.transactions import Transactions
+from txstore.pgwire.users import Kept, User
+from txstore.pgwire.wire import types
+from txstore.pgwire.wire.types import UserType
+
+MOST_PARTS = 2_000  # each statement builds their converters on the event loop
+
+(_DEFINITIONS,) = split("""SELECT coalesce(json_object_agg(oid, json_build_array(format_type(oid, NULL),
+    CASE WHEN typelem <> 0 THEN 'a' ELSE typtype END,
+    ARRAY(SELECT atttypid::int8 FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 ORDER BY attnum)
+        || array_remove(ARRAY[typelem::int8, typbasetype::int8], 0))), '{}')
+FROM pg_type WHERE oid = ANY ($1::text::oid[])""")
+
+
+class UserTypes:
+    """The coroutines raise StoreError."""
+
+    def __init__(self, user: User, transactions: Transactions) -> None:
+        self._transactions, self._known = transactions, Kept[UserType](user)
+
+    def clear(self) -> None:
+        self._known.clear()
+
+    async def casts(self, oids: Sequence[int]) -> list[str]:
+        """Returns the SQL for each type, or "" if it is unknown."""
+        found = await self._definitions(oids)
+        return [found[oid].sql if oid in found else types.cast_to(oid) for oid in oids]
+
+    async def with_parts(self, oids: Iterable[int]) -> dict[int, UserType]:
+        """Returns the user's types among these, and those that they consist of."""
+        found: dict[int, UserType] = {}
+        for _ in range(types.MOST_DEPTH):
+            if not (new := await self._definitions(oids)):
+                break
+            found |= new
+            if sum([len(each.parts) for each in found.values()]) > MOST_PARTS:
+                raise NotSupported(f"the binary format of types with over {MOST_PARTS} fields: use the text format")
+            oids = {part for each in new.values() for part in each.parts} - found.keys()
+        return found
+
+    async def _definitions(self, oids: Iterable[int]) -> dict[int, UserType]:
+        wanted = {oid for oid in oids if oid >= FIRST_TYPE_ID}
+        if missing := [str(oid) for oid in wanted if self._known.get(str(oid)) is None]:
+            answer = await self._transactions.evaluate(_DEFINITIONS, [f"{{{','.join(missing)}}}"])
+            for key, each in msgspec.json.decode(answer or "", type=dict[str, UserType]).items():
+                self._known.put(key, each, len(each.sql) + 40 * len(each.parts))
+        return {oid: known for oid in wanted if (known := self._known.get(str(oid))) is not None}
