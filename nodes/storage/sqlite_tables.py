@@ -76,6 +76,7 @@ class SqliteTables:
         self._dropped: dict[int, None] = {}
         self._aged: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
         self._before: dict[int, _Table | None] = {}  # the old state of the tables that this local transaction changed
+        self._aged_before: dict[int, int | None] = {}  # the same for the entries of `_aged`
         self.version = 0
         self._load()
 
@@ -117,10 +118,19 @@ class SqliteTables:
         self._before.setdefault(table, self._tables.get(table))
         self._place(table, known)
 
+    def _set_aged(self, table: int, pruned: int | None) -> None:
+        """Changes an entry of `_aged` so that `restore` can undo it. None removes the entry."""
+        self._aged_before.setdefault(table, self._aged.get(table))
+        if pruned is None:
+            self._aged.pop(table, None)
+        else:
+            self._aged[table] = pruned
+
     def keep(self) -> None:
         """Keeps the cached changes after a commit."""
         self._committed_version = self.version
         self._before.clear()
+        self._aged_before.clear()
 
     def restore(self) -> None:
         """Resets the cache to the last commit."""
@@ -128,8 +138,11 @@ class SqliteTables:
             self._place(table, None)
         for table, known in self._before.items():
             self._place(table, known)
+        for table, pruned in self._aged_before.items():
+            self._set_aged(table, pruned)
         self.version = self._committed_version
         self._before.clear()
+        self._aged_before.clear()
 
     # -- versions
 
@@ -192,7 +205,8 @@ class SqliteTables:
         """Prepares to install images: lays out their tables, and marks those that get history for pruning."""
         for image in images:
             if image.old_key is not None:
-                self._aged[image.table] = -1
+                if self._aged.get(image.table) != -1:
+                    self._set_aged(image.table, -1)
             elif image.table in self._tables and not self._tables[image.table].is_laid_out:
                 self.lay_out([image.table])
 
@@ -276,14 +290,14 @@ class SqliteTables:
     def _prune(self, table: int, horizon: int, most: int) -> int:
         """Deletes expired history, and returns the number of deleted rows."""
         if table not in self._tables:
-            del self._aged[table]
+            self._set_aged(table, None)
             return 0
         layout = self._tables[table].layout
         removed = self._run(layout.prune, (seen_at(self._connection, table, horizon), most))
         if removed < most:
-            self._aged[table] = horizon
+            self._set_aged(table, horizon)
             if not list(self._connection.execute(f"SELECT 1 FROM {layout.table.physical}__history LIMIT 1")):
-                del self._aged[table]
+                self._set_aged(table, None)
         return removed
 
     def _remove(self, table: int, horizon: int, most: int) -> int:
