@@ -5,8 +5,8 @@ Answers arrive in pages. These are consistent, because an acceptor accepts no lo
 
 *Invariants*: answers to other attempts or ballots never count (P12), and each acceptor counts once (P13). For every
 membership change that phase 1 finds, a majority of the new members must answer too, because they may have chosen later
-slots. An empty slot gets a no-op, so the log has no gaps (P16). A candidate that asked for a trimmed slot does not
-lead, because only a copy of a store can supply that value.
+slots. An empty slot gets a no-op, so the log has no gaps (P16). An acceptor that has trimmed a requested slot does
+not count, because its answer lacks that value.
 See Paxos Made Simple, section 3, and docs/architecture/3-replicated-logs.md.
 """
 

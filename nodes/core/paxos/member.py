@@ -189,10 +189,11 @@ class Member(ReplicatedLog):
 
     def _on_promise(self, sender: int, message: Promise) -> None:
         role = self._role
-        if not isinstance(role, Preparing) or role.ballot != message.ballot or not role.take_page(sender, message):
+        if not isinstance(role, Preparing) or role.ballot != message.ballot:
             return
         if message.trimmed >= role.from_slot:
-            self._follow(None)
+            return  # the others may still form a majority, and the sender cannot lead if it has lost its store
+        if not role.take_page(sender, message):
             return
         self._wait_ticks = self._timeout()
         if message.next_slot:
