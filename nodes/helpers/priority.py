@@ -10,6 +10,7 @@ from pathlib import Path
 NICENESS = 5  # of helpers and the private PostgreSQL, so that they leave the node a good share of the CPU
 SESSION_NICENESS = 10  # a session competes with all of the node's processes together
 LOWEST = 19
+KEEP_PRIORITY = "TXSTORE_KEEP_PRIORITY"  # set this variable on a host that other programs keep busy
 RUNNABLE, ASLEEP, ENDED = "R", "S", ""
 
 
@@ -21,6 +22,7 @@ class Watched:
         self._counted = 0.0
         self.is_starved = False  # it runs only when no other process wants the CPU
         self._is_lowered = False
+        self._keeps_priority = bool(os.environ.get(KEEP_PRIORITY))
         with suppress(OSError):
             self._set_session_priority(SESSION_NICENESS)
 
@@ -39,7 +41,7 @@ class Watched:
 
     def lower(self) -> None:
         """This may fail, so it must be called again and again."""
-        if not self._is_lowered:
+        if not self._is_lowered and not self._keeps_priority:
             with suppress(OSError):  # that limit is reached, or the node has no descriptor left
                 with suppress(PermissionError, ProcessLookupError, FileNotFoundError):
                     os.setpriority(os.PRIO_PROCESS, self.pid, LOWEST)
@@ -53,7 +55,7 @@ class Watched:
 
     def starve(self) -> None:
         """Lets every other process preempt it at once. The lowest priority alone lets it finish its time slice."""
-        if not self.is_starved:
+        if not self.is_starved and not self._keeps_priority:
             self.is_starved = True
             with suppress(PermissionError, ProcessLookupError):
                 os.sched_setscheduler(self.pid, os.SCHED_IDLE, os.sched_param(0))
