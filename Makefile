@@ -9,25 +9,19 @@ ARGS ?=
 # The tests start many Python processes. If this variable were set, each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Most tests spend their time waiting for other processes, so several of them run at once.
-WORKERS ?= 2
-# These tests load the whole machine, or need it quiet, so they run one at a time afterwards.
-ALONE := $(addprefix tests/e2e/test_,$(addsuffix .py,atomic_kill benchmarks clocks crowded_web databases_kill decay demo \
-	failover fuzz harm helpers histories kill large leaders one_caller prometheus stranger verdict))
-# These tests start no cluster and do not depend on timing, so they run beside those. A higher priority than the
-# lowest would starve the helpers that run long statements.
-CORES := tests/contract tests/core tests/sim tests/storage
-# `make check` runs this one.
-TIDY := tests/test_tidy.py
+# Tests often wait for other processes, so there are more workers than the two cores that they need.
+WORKERS ?= 3
+# Markers choose the tier of a test (pyproject.toml). The static tests run in `make check`.
+PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durations=10
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
-# services), curl, strace (to see what reached the disk), patch (planted bugs), a browser, libfaketime (wrong clocks), a
+# services), curl, strace (to see what reached the disk), a browser, libfaketime (wrong clocks), a
 # compiler for the nodes, Prometheus, Alertmanager, and Java with the JDBC driver.
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
-TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace patch chromium-headless-shell fonts-dejavu-core \
+TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-headless-shell fonts-dejavu-core \
 	libfaketime gcc python3-dev prometheus prometheus-alertmanager $(JDBC_PACKAGES)
 
-.PHONY: help up compiled demo test check sim kill atomic-kill django-tests decay histories harm failover soak bench \
+.PHONY: help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests decay histories harm failover soak bench \
 	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \
 	packages protocol-fuzz large-dump psycopg-suite
 
@@ -36,8 +30,10 @@ help:
 	@echo "make compiled      compile the nodes for their next start; needs gcc and python3-dev"
 	@echo "make demo          run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
 	@echo "make analytics     compute over one snapshot of the running cluster with Arrow, MapReduce and Spark; installs Spark"
-	@echo "make test          run every test that CI runs, and install what they need"
-	@echo "make check         check style, types and house rules"
+	@echo "make test          check a commit as CI does, in about ten minutes; installs what the tests need"
+	@echo "make test-long     run load, long fault runs, full matrices, mutants, compiled nodes and the image, within an hour"
+	@echo "make fuzz          search for bugs with fresh seeds (MINUTES=10)"
+	@echo "make check         check style, types, house rules and the docs"
 	@echo "make sim           run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
 	@echo "make kill          move money while nodes are killed (N=3 rounds)"
 	@echo "make atomic-kill   run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
@@ -86,24 +82,29 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 	@$(PYTHON) -m pip install --quiet --disable-pip-version-check --use-pep517 --no-deps --target $(@D) -r $<
 	@touch $@
 
-test: packages venv
-ifeq ($(strip $(ARGS)),)
-	@$(MAKE) --no-print-directory --jobs=2 check compiled
-	@$(PYTHON) -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder \
-		$(addprefix --ignore=,$(TIDY) $(ALONE) $(CORES)); most=$$?; \
-	log=$$(mktemp); nice -n 19 $(PYTHON) -m pytest $(CORES) >$$log 2>&1 & cores=$$!; \
-	$(PYTHON) -m pytest $(ALONE); alone=$$?; \
-	echo "beside them, $(CORES):"; wait $$cores; cores=$$?; cat $$log; rm $$log; exit $$((most | alone | cores))
-else
-	@$(MAKE) --no-print-directory check
-	$(PYTHON) -m pytest $(ARGS)
-endif
+# The nodes run interpreted, so that the verdict does not depend on an earlier `make compiled`.
+test: packages check
+	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long" $(ARGS)
+
+# pytest exits with 5 if ARGS select no test of one part.
+test-long: packages compiled
+	@sh txstore/bootstrap.sh packages debootstrap
+	$(PYTEST) -n $(WORKERS) -m "long and not alone" $(ARGS); together=$$?; \
+	$(PYTEST) -m alone $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
+
+fuzz: MINUTES = 10
+fuzz: packages venv
+	@end=$$(($$(date +%s) + 60 * $(MINUTES))); while :; do \
+		seed=$$(shuf -i 1000000-999999999 -n 1); echo "A round with the seed $$seed"; \
+		$(PYTEST) -n $(WORKERS) -m fuzz --seed $$seed $(ARGS) || exit 1; \
+		[ $$(date +%s) -lt $$end ] || break; \
+	done
 
 check: venv
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
+	$(PYTHON) -m pytest -q tests/static
 	$(PYTHON) -m mypy
-	$(PYTHON) -m pytest $(TIDY)
 
 sim: venv
 	$(PYTHON) -m tests.contract --seeds $(SEEDS)

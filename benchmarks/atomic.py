@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks import postgres, report
 from benchmarks.postgres import CREDIT, DEBIT
 from benchmarks.store import Store
-from tests.e2e.atomic_worker import DATABASES, configure
+from tests.support.atomic_worker import DATABASES, configure
 
 
 class Peer(postgres.Servers):

@@ -29,8 +29,8 @@ from monitoring.metrics.window import Window
 from nodes.client import Cluster
 from nodes.errors import StoreError
 from nodes.metrics.samples import sample
-from tests.e2e.cluster import served
-from tests.e2e.load import ACCOUNTS, DEBIT, open_bank, transfer
+from tests.support.cluster import served
+from tests.support.load import ACCOUNTS, DEBIT, open_bank, transfer
 
 KINDS = ("rate", "p99", "aborts", "lag")
 REQUESTS_A_SECOND = 60

@@ -18,8 +18,8 @@ from psycopg.conninfo import make_conninfo
 
 from benchmarks import contended, store
 from benchmarks.postgres import Standby
-from tests.e2e.cluster import memory_kb
-from tests.pgwire.site import SqlServer
+from tests.support.processes import memory_kb
+from tests.support.sql_server import SqlServer
 
 TRANSFERS, READS = "transfers", "reads"
 CONNECTIONS = 1_000

@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks import processes
 from benchmarks.store import NODES, SHARDS, fill
 from nodes.client import Cluster
-from tests.e2e.cluster import ROOT, free_ports
+from tests.support.cluster import ROOT, free_ports
 from txstore.config.home import Home
 from txstore.machine.up import is_free, missing
 

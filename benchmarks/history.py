@@ -15,9 +15,9 @@ from random import Random
 from statistics import median
 
 from monitoring.history import series
-from tests.e2e.browser import Window, chromium
-from tests.e2e.cluster import served
-from tests.e2e.web import WebServer
+from tests.support.browser import Window, chromium
+from tests.support.cluster import served
+from tests.support.web import WebServer
 
 NODES, LIMIT_S = 27, 1.0  # so many nodes have 250 series, and 14 days of those are 5 million samples
 

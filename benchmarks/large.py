@@ -17,8 +17,8 @@ from pathlib import Path
 
 from benchmarks.processes import family_pss_mb, is_compiled
 from nodes.client import Cluster, Transaction
-from tests.e2e import large
-from tests.e2e.cluster import LocalCluster, served
+from tests.support import large
+from tests.support.cluster import LocalCluster, served
 
 EVERY_S = 0.05
 COUNTERS = 100

@@ -21,7 +21,7 @@ from typing import Any
 
 import psycopg
 
-from tests.e2e.test_supervisor import eventually
+from tests.support.waiting import eventually
 
 BINARIES = Path(os.environ.get("TXSTORE_POSTGRES_BIN", "/usr/lib/postgresql/15/bin"))
 SERVERS = 2
@@ -138,7 +138,7 @@ class Standby(Server):
             connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
             connection.execute("SELECT pg_reload_conf()")
         synchronous = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
-        eventually(lambda: _ask(self._primary, synchronous), 30)
+        eventually(lambda: _ask(self._primary, synchronous))
 
     def _creation(self) -> list[str]:
         return ["pg_basebackup", "--dbname", self._primary.dsn, "--write-recovery-conf", "--checkpoint=fast"]

@@ -25,7 +25,7 @@ from nodes.client.transaction import Transaction
 from nodes.requests import Request, Statement
 from nodes.sql.keys import shard_of_slot, shard_slot
 from nodes.wire.protocol import Call, Failed, ToClient
-from tests.e2e.cluster import LocalCluster
+from tests.support.cluster import LocalCluster
 
 if TYPE_CHECKING:
     from benchmarks.clients import Tally

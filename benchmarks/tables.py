@@ -17,7 +17,7 @@ from pathlib import Path
 
 from benchmarks import processes
 from nodes.client import Cluster
-from tests.e2e.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, served
 
 CREATE = "CREATE TABLE {} (id BIGINT PRIMARY KEY, a TEXT, b INT DEFAULT 1, d TIMESTAMPTZ DEFAULT now())"
 FEW, AT_ONCE, SAMPLES = 10, 50, 40

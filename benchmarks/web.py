@@ -10,7 +10,8 @@ from http.client import HTTPException
 from pathlib import Path
 from urllib.request import urlopen
 
-from tests.e2e.cluster import HOST, ROOT, free_ports, tied_to_us
+from tests.support.cluster import HOST, ROOT, free_ports
+from tests.support.processes import tied_to_us
 from txstore.config.home import Home
 
 PATIENCE_S = 60.0

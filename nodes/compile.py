@@ -3,8 +3,9 @@
 mypyc cannot compile classes with keyword arguments, so their modules stay interpreted. These include the messages,
 which msgspec already handles in C. Copies from earlier versions are deleted.
 
-*Invariant*: no compiled coroutine is suspended within `except` or `finally` (tests/e2e/test_compiled.py). mypyc
-does not save the current exception, so a later `raise` would raise that of another coroutine, or crash the process.
+*Invariant*: no compiled coroutine is suspended within `except` or `finally` (tests/e2e/deployment/test_compiled.py).
+mypyc does not save the current exception, so a later `raise` would raise that of another coroutine, or crash the
+process.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sets up signals, Hypothesis and the shared fixtures for all tests."""
+"""Sets up signals and the plugins for all tests."""
 
 from __future__ import annotations
 
@@ -6,14 +6,10 @@ import gc
 import signal
 
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
-from hypothesis import settings
 
 from nodes import compiled
-from tests.order import pytest_collection_modifyitems
-from tests.postgres import postgres
-from tests.skips import pytest_make_collect_report, pytest_runtest_makereport
 
-__all__ = ["postgres", "pytest_collection_modifyitems", "pytest_make_collect_report", "pytest_runtest_makereport"]
+pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "postgres", "skips", "tiers")]
 
 compiled.leave_aside()  # subprocesses still run the compiled copy if there is one, as they do for a user
 
@@ -27,7 +23,3 @@ PBKDF2PasswordHasher.iterations = 1_000
 
 # This process holds all collected tests, so collecting garbage as often as usual takes a tenth of its time.
 gc.set_threshold(20_000, 20, 20)
-
-# Hypothesis has no deadline, because the machine may be busy. A failure prints how to replay it.
-settings.register_profile("house", deadline=None, print_blob=True)
-settings.load_profile("house")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy import ROOT
+from tests.support.tidy import ROOT
 
 SCRIPT = "txstore/bootstrap.sh"
 TOO_OLD = "exit 1"

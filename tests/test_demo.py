@@ -12,6 +12,7 @@ import pytest
 
 from monitoring.selfcheck.bank import Transfer
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
+from tests.support.waiting import TIMEOUT_S
 from txstore.config.home import Home, Shape
 from txstore.demo import victim
 from txstore.demo.accounts import START, windows
@@ -137,7 +138,7 @@ def test_the_victim_is_the_child_of_up_that_leads_the_most_groups(home: Home, sl
         found = victim.find(home, STATUS)
         assert (found.node, found.pid, found.led) == (2, nodes[2].pid, 2)
         found.kill()
-        assert nodes[2].wait(30) == -9
+        assert nodes[2].wait(TIMEOUT_S) == -9
 
 
 def test_a_process_that_is_not_the_node_is_never_killed(home: Home, sleeper) -> None:

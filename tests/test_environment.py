@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from tests.e2e.test_up import ports
+from tests.support.up import ports
+from tests.support.waiting import TIMEOUT_S
 from txstore.config import environment
 from txstore.config.home import PROJECT, Home
 
@@ -108,7 +109,7 @@ def test_an_address_that_cannot_be_posted_to_is_refused(url):
 def test_up_exits_with_2_and_one_message_and_changes_nothing(home, wrong):
     command = [sys.executable, str(PROJECT / "manage.py"), "up"]
     variables = {**os.environ, "TXSTORE_HOME": str(home.path), **ports(), **wrong}
-    ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60, check=False)
+    ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert ended.returncode == 2, ended.stderr
     assert "Traceback" not in ended.stderr
     assert next(iter(wrong)) in ended.stderr

@@ -11,15 +11,16 @@ from queue import Empty
 from uuid import uuid4
 
 import pytest
-from kombu import Connection
 
+from tests.support.broker import connection
+from tests.support.waiting import TIMEOUT_S
 from txstore.config.home import PROJECT
 from txstore.worker import folder_broker
 
 WRITER = """
 import sys, time
 from pathlib import Path
-from tests.test_folder_broker import connection
+from tests.support.broker import connection
 
 with connection(Path(sys.argv[1])) as broker, broker.SimpleQueue("whole") as queue:
     for number in range(int(sys.argv[2])):
@@ -35,18 +36,11 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def connection(folder: Path, **options: float) -> Connection:
-    """Each test needs its own queue name, because kombu caches declared queues for the whole process."""
-    folders = {"data_folder_in": "queue", "data_folder_out": "queue", "control_folder": "control"}
-    options |= {name: str(folder / value) for name, value in folders.items()}
-    return Connection("filesystem://localhost", transport=folder_broker.Transport, transport_options=options)
-
-
 def test_messages_come_in_the_order_they_were_put(folder):
     with connection(folder) as broker, broker.SimpleQueue("ordered") as queue:
         for number in range(20):
             queue.put({"number": number})
-        assert [queue.get(timeout=5).payload["number"] for _ in range(20)] == list(range(20))
+        assert [queue.get(timeout=TIMEOUT_S).payload["number"] for _ in range(20)] == list(range(20))
         with pytest.raises(Empty):
             queue.get(block=False)
 
@@ -58,7 +52,7 @@ def test_a_constantly_polling_reader_gets_every_message_whole(folder):
         writer = subprocess.Popen([sys.executable, "-c", WRITER, str(folder), str(count)], cwd=PROJECT)
         try:
             while len(taken) < count:
-                message = queue.get(timeout=30)
+                message = queue.get(timeout=TIMEOUT_S)
                 taken.append(message.payload["number"])
                 message.ack()
         finally:
@@ -84,7 +78,7 @@ def test_a_damaged_message_is_set_aside_and_logged_and_the_next_is_delivered(fol
         (file,) = (folder / "queue").iterdir()
         file.write_text(damage(file.read_text()), errors="surrogateescape")
         queue.put("whole")
-        message = queue.get(timeout=5)
+        message = queue.get(timeout=TIMEOUT_S)
         assert message.payload == "whole"
         message.ack()
     assert [left.name for left in (folder / "queue").iterdir()] == [f"{file.name}.damaged"]
@@ -100,7 +94,7 @@ def test_a_damaged_list_of_queues_is_rebuilt(folder, text, caplog):
         queue.put("first")
         table.write_text(text)
         queue.put("second")
-        assert [queue.get(timeout=5).payload for _ in range(2)] == ["first", "second"]
+        assert [queue.get(timeout=TIMEOUT_S).payload for _ in range(2)] == ["first", "second"]
     assert caplog.text.count(f"{name}.exchange.damaged is damaged") == 2
 
 
@@ -127,5 +121,5 @@ def test_the_oldest_messages_are_dropped_when_the_queue_is_full(folder, monkeypa
         (folder / "queue" / "000000000000001_left-over.bounded.msg.part").touch()
         for number in range(25):
             queue.put(number)
-        assert [queue.get(timeout=5).payload for _ in range(10)] == list(range(15, 25))
+        assert [queue.get(timeout=TIMEOUT_S).payload for _ in range(10)] == list(range(15, 25))
         assert list((folder / "queue").iterdir()) == []

@@ -17,8 +17,8 @@ from django.core.management import CommandError, call_command
 
 from nodes.__main__ import named_in
 from nodes.errors import Unavailable
-from tests.api.conftest import FakeCluster, changing
-from tests.e2e.cluster import free_ports
+from tests.support.cluster import free_ports
+from tests.support.fake_api import FakeCluster, changing
 from txstore import store
 from txstore.config.home import PROJECT, Home, HomeError, Shape
 from txstore.machine import up

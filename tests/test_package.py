@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
-from tests.tidy import ROOT
+from tests.support.tidy import ROOT
 from txstore.apps import check_settings
 from txstore.client import cluster
 

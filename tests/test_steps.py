@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy import ROOT
+from tests.support.tidy import ROOT
 from txstore.machine.install import Progress
 from txstore.machine.steps import CLEAR, LOG_EVERY_S, Steps
 

@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from django.core.management import CommandError, call_command
 
-from tests.e2e.test_up import ports
+from tests.support.up import ports
 from txstore.config.home import Home, HomeError, Shape
 from txstore.machine import up
 from txstore.machine.steps import Steps

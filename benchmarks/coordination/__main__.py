@@ -20,8 +20,8 @@ from typing import Any
 
 from benchmarks.coordination import systems
 from benchmarks.coordination.systems import KEYS, WRITERS, Client
-from tests.e2e.cluster import ROOT
-from tests.pgwire.site import WAIT_S, SqlServer, site
+from tests.support.cluster import ROOT
+from tests.support.sql_server import WAIT_S, SqlServer, site
 
 BAR = 2.0  # times etcd's
 PAUSE_S = 0.01  # between two notifications

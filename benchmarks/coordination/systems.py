@@ -19,7 +19,8 @@ import psycopg
 from kazoo.client import KazooClient
 
 from nodes.client import Cluster
-from tests.e2e.cluster import HOST, free_ports, tied_to_us
+from tests.support.cluster import HOST, free_ports
+from tests.support.processes import tied_to_us
 
 START_S = 60.0
 WRITERS, WRITES_A_SECOND, KEYS = 4, 200, 100

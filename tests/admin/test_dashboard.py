@@ -9,7 +9,7 @@ import pytest
 from monitoring import dashboard
 from nodes.errors import Unavailable
 from nodes.reports import activity
-from tests.admin.conftest import NOW_MS, FakeCluster, group, node, status
+from tests.support.fake_admin import NOW_MS, FakeCluster, group, node, status
 
 
 def picture(**changes: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from django.test import Client
 from django_celery_beat.models import PeriodicTask
 
 from monitoring.guarded_admin import GuardedAdmin
-from tests.admin.conftest import FakeCluster
+from tests.support.fake_admin import FakeCluster
 
 pytestmark = pytest.mark.django_db
 PERMISSIONS = ("view_checkresult", "view_periodictask", "view_user")

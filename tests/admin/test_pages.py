@@ -11,8 +11,7 @@ from django.test import Client
 
 from nodes.errors import NotFound, Unavailable
 from nodes.requests import Transactions
-from tests.admin.conftest import OTHER, TXN, FakeCluster, node, status
-from tests.admin.test_transactions import STEPS, transaction
+from tests.support.fake_admin import OTHER, STEPS, TXN, FakeCluster, node, status, transaction
 
 PAGES = ["/admin/cluster/", "/admin/transactions/", f"/admin/transactions/{TXN}/"]
 PARTS = ["/admin/cluster/live/", "/admin/transactions/live/"]

@@ -7,24 +7,8 @@ from typing import Any
 import pytest
 
 from monitoring.transactions import FILTER_WORDS, listed, short, told
-from nodes.requests import FILTERS, Fate, StatementText, Step, Trace, Transaction, Transactions
-from tests.admin.conftest import OTHER, TXN
-
-BEGUN_US = 1_700_000_000_000_000
-
-
-def transaction(**changes: Any) -> Transaction:
-    fields: dict[str, Any] = {
-        "id": TXN,
-        "gateway": 2,
-        "state": "committed",
-        "begun_us": BEGUN_US,
-        "ended_us": BEGUN_US + 4_200,
-        "shards": ["s1", "s4"],
-        "statements": [StatementText("UPDATE t SET x = $1", ["integer"]), StatementText("SELECT 1")],
-        **changes,
-    }
-    return Transaction(**fields)
+from nodes.requests import FILTERS, Fate, StatementText, Step, Trace, Transactions
+from tests.support.fake_admin import BEGUN_US, OTHER, STEPS, TXN, transaction
 
 
 def row(**changes: Any) -> dict[str, Any]:
@@ -68,16 +52,6 @@ def test_a_page_links_to_the_next_and_names_silent_nodes() -> None:
     shown = listed(Transactions([], f"17.{TXN}", {1: BEGUN_US}, [3]), "slow", BEGUN_US)
     assert (shown["next"], shown["silent"]) == (f"filter=slow&after=17.{TXN}", ["n3"])
     assert shown["since"] == "2023-11-14 22:13:20.000"
-
-
-STEPS = [
-    Step(BEGUN_US, 2, "", "begun", {"attempt": 1, "home": "c1"}),
-    Step(BEGUN_US + 50, 2, "", "sent", {"to_node": 3, "group": "s1"}),
-    Step(BEGUN_US + 90, 3, "s1", "waits for a lock", {"behind": OTHER}),
-    Step(BEGUN_US + 200, 3, "s1", "prepared", {"term": 4, "slot": 99}),
-    Step(BEGUN_US + 300, 1, "c1", "decision applied", {"ballot": "3.n1", "slot": 12, "commit": True, "reason": ""}),
-    Step(BEGUN_US + 400, 3, "s1", "ended", {"term": 4, "slot": 100, "commit": True, "commit_ts": 7}),
-]
 
 
 def shown_of(**changes: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from django.contrib.auth.models import Permission, User
 from django.utils import timezone
 from knox.models import AuthToken
 
-from tests.api.conftest import FakeCluster
+from tests.support.fake_api import FakeCluster
 
 LIST = "/admin/knox/authtoken/"
 

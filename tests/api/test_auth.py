@@ -18,8 +18,8 @@ from django.utils import timezone
 from knox.auth import TokenAuthentication
 from knox.models import AuthToken
 
-from tests.api.conftest import TOKEN, FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import TOKEN, FakeCluster
 from txstore.api import auth
 from txstore.config.home import write_atomically
 

@@ -3,30 +3,17 @@
 from __future__ import annotations
 
 import getpass
-import re
 import stat
-from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from nodes.errors import Unavailable
-from tests.api.conftest import TOKEN, FakeCluster, status
+from tests.api.commands import row, run
+from tests.support.fake_api import TOKEN, FakeCluster, status
 from txstore.models import Operation
-
-
-def run(*arguments: str) -> str:
-    printed = StringIO()
-    call_command("cluster", *arguments, stdout=printed)
-    return printed.getvalue()
-
-
-def row(printed: str, first: str) -> list[str]:
-    """Returns the cells of the table row that begins with `first`."""
-    line = next(line for line in printed.splitlines() if re.match(rf"│ {first} ", line))
-    return [cell.strip() for cell in line.strip("│").split("│")]
 
 
 def test_the_status_shows_nodes_groups_and_lag(cluster: FakeCluster) -> None:

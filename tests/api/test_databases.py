@@ -10,7 +10,7 @@ from django.db import connections
 from django.test import override_settings
 
 from nodes.errors import BadRequest
-from tests.api.conftest import FakeCluster
+from tests.support.fake_api import FakeCluster
 from txstore.api.endpoints.transactions import OneShot
 from txstore.api.validation import read_body
 from txstore.databases import commands, registry

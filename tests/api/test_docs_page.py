@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodes.errors import ErrorInfo
-from tests.tidy import ROOT
+from tests.support.tidy import ROOT
 from txstore.api.errors import TABLE, problem
 from txstore.pages.docs import Heading, _anchor
 

@@ -12,8 +12,8 @@ from django.urls import URLPattern
 from jsonschema import Draft202012Validator
 
 from nodes.errors import ErrorInfo
-from tests.api.conftest import FakeCluster
-from tests.tidy import ROOT
+from tests.support.fake_api import FakeCluster
+from tests.support.tidy import ROOT
 from txstore import urls
 from txstore.api import errors
 from txstore.api.examples import PROBLEMS

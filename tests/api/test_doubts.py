@@ -14,7 +14,7 @@ from monitoring.charts import age_text
 from nodes import ids
 from nodes.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
 from nodes.requests import UNDECIDED, Decision, Doubt, Fate, LocksOn, Transaction, Transactions
-from tests.api.conftest import KEY, TXN, FakeCluster
+from tests.support.fake_api import KEY, TXN, FakeCluster
 from txstore.models import Operation
 
 PAGE = "/admin/in-doubt/"

@@ -10,7 +10,8 @@ import pytest
 
 from nodes import errors as store_errors
 from nodes.errors import ConflictInfo, ErrorInfo, StoreError
-from tests.api.conftest import TXN, FakeCluster
+from tests.api.problems import check_problem
+from tests.support.fake_api import TXN, FakeCluster
 from txstore.api.errors import TABLE, problem
 
 STORE_ERRORS = sorted(
@@ -22,17 +23,6 @@ ONE = {"statements": [{"sql": "SELECT 1"}]}
 
 def post(api: Any, path: str = "/api/v1/transactions", data: Any = ONE, **headers: Any) -> Any:
     return api.post(path, data, content_type="application/json", **headers)
-
-
-def check_problem(response: Any, status: int, code: str) -> dict[str, Any]:
-    """Asserts that the response is a complete problem+json document, and returns its body."""
-    assert response.status_code == status, response.content
-    assert response["Content-Type"] == "application/problem+json"
-    body: dict[str, Any] = response.json()
-    assert (body["status"], body["code"], body["type"]) == (status, code, f"/docs/errors#{code}")
-    assert all(body[field] for field in ("title", "detail", "outcome"))
-    assert isinstance(body["retryable"], bool)
-    return body
 
 
 @pytest.mark.parametrize("error", STORE_ERRORS, ids=lambda cls: cls.code)

@@ -9,8 +9,8 @@ from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
 
 from nodes.errors import NotFound, OutcomeUnknown, Unavailable
-from tests.api.conftest import FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import FakeCluster
 from txstore.models import Operation
 
 PATH = "/api/v1/groups/s1/leader"

@@ -12,8 +12,8 @@ from knox.models import AuthToken
 
 from nodes.errors import BadRequest, Conflict, OutcomeUnknown, TransactionAborted, Unavailable
 from nodes.requests import Column, Result, Statement
-from tests.api.conftest import KEY, TXN, FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import KEY, TXN, FakeCluster
 from txstore.api.openapi import document
 
 PATH = "/api/v1/transactions"

@@ -8,8 +8,8 @@ import pytest
 
 from nodes.errors import NotFound, Unavailable
 from nodes.requests import Shard, Table
-from tests.api.conftest import FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import FakeCluster
 
 
 def test_a_table_is_shown_with_its_values_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:

@@ -12,8 +12,8 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.test import Client
 
-from tests.api.conftest import FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import FakeCluster
 from txstore.accounts import attempts, hashing
 from txstore.accounts.password_forms import ADDRESS, PERIOD_S, USER, USER_AT_ADDRESS
 from txstore.api.auth import WRONG_TOKENS

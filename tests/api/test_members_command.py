@@ -10,8 +10,8 @@ from django.core.management import CommandError
 
 from nodes.errors import NotFound, Unavailable
 from nodes.requests import Nodes
-from tests.api.conftest import FakeCluster, changing, status
-from tests.api.test_cluster_command import row, run
+from tests.api.commands import row, run
+from tests.support.fake_api import FakeCluster, changing, status
 from txstore.models import Operation
 from txstore.operations import progress
 

@@ -11,8 +11,8 @@ from knox.models import AuthToken
 
 from nodes.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
 from nodes.requests import Nodes
-from tests.api.conftest import FakeCluster, changing
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import FakeCluster, changing
 from txstore.models import Operation
 
 NODES = "/api/v1/nodes"

@@ -10,7 +10,7 @@ from kombu.exceptions import OperationalError
 
 from nodes.errors import Forbidden, OutcomeUnknown, Unavailable
 from nodes.requests import Nodes
-from tests.api.conftest import FakeCluster
+from tests.support.fake_api import FakeCluster
 from txstore.models import Operation, Order
 from txstore.operations import audit, orders
 from txstore.operations.tasks import carry_out

@@ -10,8 +10,8 @@ from knox.models import AuthToken
 
 from nodes import ids
 from nodes.errors import BadRequest, Forbidden, NotSupported
-from tests.api.conftest import KEY, TXN, FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import KEY, TXN, FakeCluster
 from txstore.models import Operation
 
 FOREIGN = Forbidden("the transaction belongs to another user")

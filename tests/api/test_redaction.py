@@ -23,9 +23,9 @@ from nodes.requests import (
     Transactions,
 )
 from nodes.workload import Locks, Running, Workload
-from tests.addresses import SAMPLES, addresses
-from tests.admin.conftest import status
-from tests.api.conftest import TXN, FakeCluster
+from tests.support.addresses import SAMPLES, addresses
+from tests.support.fake_admin import status
+from tests.support.fake_api import TXN, FakeCluster
 from txstore.models import READ
 
 SECRET = "471147"

@@ -10,8 +10,8 @@ from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from knox.models import AuthToken
 
-from tests.api.conftest import FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import FakeCluster
 from txstore.api.throttles import CallerThrottle
 from txstore.config import api_settings
 

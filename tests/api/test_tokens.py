@@ -11,7 +11,7 @@ from django.contrib.auth.models import User
 from django.utils import timezone
 from knox.models import AuthToken
 
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
 from txstore.api.auth import memory
 from txstore.api.endpoints import tokens
 

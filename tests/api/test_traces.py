@@ -20,7 +20,7 @@ from nodes.requests import (
     Transaction,
     Transactions,
 )
-from tests.api.conftest import TXN, FakeCluster
+from tests.support.fake_api import TXN, FakeCluster
 
 PATH = "/api/v1/transactions"
 ONE = Transaction(

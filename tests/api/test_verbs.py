@@ -13,8 +13,8 @@ from monitoring.checks import health
 from monitoring.checks.rules import TITLES
 from nodes.errors import NotFound, Unavailable
 from nodes.requests import Column, Fate, Reply, Request, Result, Statement
-from tests.api.conftest import KEY, TXN, FakeCluster, status
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import KEY, TXN, FakeCluster, status
 
 PATH = "/api/v1/transactions"
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.api.conftest import KEY, TXN, FakeCluster
-from tests.api.test_errors import check_problem
+from tests.api.problems import check_problem
+from tests.support.fake_api import KEY, TXN, FakeCluster
 
 PATH = "/api/v1/transactions"
 

@@ -2,79 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
-from nodes.client import Cluster, aio
-from nodes.client.aio.streams import Loop
-from nodes.client.surroundings import Surroundings
+from nodes.client import Cluster
 from nodes.client.threads import Threads
 from tests.client.blocks import play_blocks
+from tests.client.environments import Awaited, Still, StillLoop
 from tests.client.fake_node import SECRET, FakeNode
-
-
-class Still(Surroundings):
-    """Uses the real clock and no randomness. A sleep is recorded and advances the clock without waiting."""
-
-    def __init__(self, sleeps: list[float]) -> None:
-        super().__init__()
-        self.sleeps = sleeps
-
-    def now(self) -> float:
-        return time.monotonic() + sum(self.sleeps)
-
-    async def sleep(self, seconds: float) -> None:
-        self.sleeps.append(seconds)
-
-    def chance(self) -> float:
-        return 0.0
 
 
 class StillThreads(Still, Threads):
     """Serves the blocking client."""
-
-
-class StillLoop(Still, Loop):
-    """Serves the async client."""
-
-
-class Awaited:
-    """Runs an async client on a loop in its own thread, and offers each method as a blocking call."""
-
-    def __init__(self, addresses: str, options: dict[str, Any]) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._thread.start()
-        self.cluster = aio.Cluster.connect(addresses, **options)
-
-    def on_behalf_of(self, user: int) -> Awaited:
-        other = object.__new__(Awaited)
-        other._loop, other.cluster = self._loop, self.cluster.on_behalf_of(user)
-        return other
-
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        def call(*args: Any, **kwargs: Any) -> Any:
-            coroutine = getattr(self.cluster, name)(*args, **kwargs)
-            return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(60)
-
-        return call
-
-    def __enter__(self) -> Awaited:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def end(self) -> None:
-        self.close()
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
 
 
 @pytest.fixture(params=["blocking", "awaited"])

@@ -12,13 +12,25 @@ import os
 import socket
 import struct
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
 from nodes import ids
-from nodes.errors import StoreError
-from nodes.requests import COMMITTED, Begun, Column, Fate, Reply, Result, Table, Trace, Transactions
+from nodes.client import Cluster
+from nodes.errors import (
+    StoreError,
+)
+from nodes.requests import (
+    COMMITTED,
+    Begun,
+    Column,
+    Fate,
+    Reply,
+    Result,
+    Table,
+    Trace,
+    Transactions,
+)
 from nodes.wire.codec import Codec
 from nodes.wire.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
 from nodes.wire.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello, encode_refusal
@@ -47,6 +59,7 @@ from nodes.wire.protocol import (
     TransactionsAre,
     Within,
 )
+from tests.support.waiting import eventually
 
 SECRET = b"the secret of this test"
 
@@ -184,10 +197,7 @@ class FakeNode:
 
     def until(self, condition: Callable[[FakeNode], bool]) -> None:
         """Waits until the condition holds."""
-        deadline = time.monotonic() + 30
-        while not condition(self):
-            assert time.monotonic() < deadline, "the condition did not hold within 30 s"
-            threading.Event().wait(0.002)
+        eventually(lambda: condition(self))
 
     def on_message(self, talk: Talk, message: Any) -> None:
         self.received.append(message)
@@ -375,3 +385,7 @@ def committed_fate(question: AskFate) -> Fate:
 
 def aborted_fate(question: AskFate) -> Fate:
     return Fate(question.id, "aborted", "did_not_happen", 0, "fenced")
+
+
+MakeNode = Callable[..., FakeNode]
+MakeClient = Callable[..., Cluster]

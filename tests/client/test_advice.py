@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodes.client.health import SPREAD_S
-from tests.client.conftest import Still
+from tests.client.environments import Still
 from tests.client.fake_node import FakeNode
 
 MakeNode = Callable[..., FakeNode]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -24,9 +23,10 @@ from nodes.errors import (
 )
 from nodes.requests import EXPIRED, Fate, Request, Statement
 from nodes.wire.protocol import AskFate, Call, Done, StatusIs
-from tests.client.conftest import Still
+from tests.client.environments import Still
 from tests.client.fake_node import (
-    FakeNode,
+    MakeClient,
+    MakeNode,
     Talk,
     aborted_fate,
     answered,
@@ -43,8 +43,6 @@ from tests.client.fake_node import (
     txn_id,
 )
 
-MakeNode = Callable[..., FakeNode]
-MakeClient = Callable[..., Cluster]
 SELECT = Request([Statement("SELECT 1")], 5_000, True)
 
 

@@ -14,7 +14,7 @@ import pytest
 from nodes.client import Cluster, aio
 from nodes.errors import StoreError
 from nodes.requests import Request, Statement
-from tests.client.conftest import Awaited
+from tests.client.environments import Awaited
 from tests.client.fake_node import (
     SECRET,
     FakeNode,
@@ -82,6 +82,7 @@ def addresses_of(*nodes: FakeNode) -> str:
     return ",".join("{}:{}".format(*each.address) for each in nodes)
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("greet", GREETINGS)
 def test_calls_end_in_time_if_no_node_greets(
     node: Callable[..., FakeNode], connect: Callable[[str], Any], greet: Any
@@ -89,6 +90,7 @@ def test_calls_end_in_time_if_no_node_greets(
     must_be_over_in_time(connect(addresses_of(node(1, greet=greet), node(2, greet=greet))))
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("step", STEPS)
 def test_calls_end_in_time_if_no_node_answers(
     node: Callable[..., FakeNode], connect: Callable[[str], Any], step: Any
@@ -96,6 +98,7 @@ def test_calls_end_in_time_if_no_node_answers(
     must_be_over_in_time(connect(addresses_of(node(1, step, fate=no_answer), node(2, step, fate=no_answer))))
 
 
+@pytest.mark.alone
 def test_calls_end_in_time_if_connecting_hangs(connect: Callable[[str], Any]) -> None:
     """The listen backlog is full, so connecting hangs as it does when a host drops packets."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
@@ -110,6 +113,7 @@ def test_calls_end_in_time_if_connecting_hangs(connect: Callable[[str], Any]) ->
                 each.close()
 
 
+@pytest.mark.alone
 def test_calls_end_in_time_if_name_resolution_hangs(
     connect: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 from nodes.errors import BadRequest, ConstraintViolation, NotFound, Unavailable
 from nodes.wire.protocol import Begin
 from tests.client.blocks import asked, lost, play_blocks
-from tests.client.conftest import StillLoop
+from tests.client.environments import StillLoop
 from tests.client.fake_node import FakeNode, ran, refused, silent, txn_id
 
 MakeNode = Callable[..., FakeNode]

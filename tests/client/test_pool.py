@@ -12,7 +12,7 @@ import pytest
 
 from nodes.client import Cluster
 from nodes.errors import StoreError, Unavailable
-from tests.client.conftest import Still
+from tests.client.environments import Still
 from tests.client.fake_node import SECRET, FakeNode, Talk, answered, hangs, silent, stopped
 
 MakeNode = Callable[..., FakeNode]

@@ -15,6 +15,7 @@ from nodes.client.statements import statement
 from nodes.errors import BadRequest
 from nodes.requests import MOST_DEPTH, Request, Statement
 from tests.client.fake_node import FakeNode
+from tests.support.samples import nested
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]
@@ -58,13 +59,6 @@ def test_the_error_gives_the_index_of_the_malformed_statement(node: MakeNode, cl
     with pytest.raises(BadRequest) as refused:
         client(node(1)).execute_many([("SELECT 1", []), second])
     assert refused.value.info.statement == 1
-
-
-def nested(depth: int) -> list[Any]:
-    value: list[Any] = []
-    for _ in range(depth):
-        value = [value]
-    return value
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from nodes.client import calls
 from nodes.errors import NotFound
 from nodes.wire.protocol import AskTables
-from tests.client.test_cluster import MakeClient, MakeNode
+from tests.client.fake_node import MakeClient, MakeNode
 
 NAMES = ["a", "b", "c", "d", "e"]
 

@@ -16,6 +16,7 @@ from nodes.requests import COMMITTED, Reply, Result
 from nodes.wire.codec import Codec
 from nodes.wire.frames import encode_frame
 from nodes.wire.protocol import Done, Failed, Named, ToClient
+from tests.support.waiting import eventually
 
 Pair = tuple[BlockingSocket, socket.socket]
 
@@ -36,6 +37,7 @@ def test_receive_waits_for_enough_bytes_and_returns_all_of_them(pair: Pair) -> N
     assert run(mine.receive(30, least=20)) == b"x" * 10 + b"y" * 10
 
 
+@pytest.mark.alone
 def test_receive_returns_partial_data_at_the_timeout(pair: Pair) -> None:
     """Tries three times, because in rare cases an interruption makes the kernel return the data early."""
     mine, other = pair
@@ -65,9 +67,7 @@ def test_a_socket_is_quiet_until_something_arrives(pair: Pair) -> None:
     other.sendall(b"x")
     assert run(mine.receive(30)) == b"x"
     other.shutdown(socket.SHUT_WR)
-    deadline = time.monotonic() + 30
-    while mine.is_quiet():
-        assert time.monotonic() < deadline
+    eventually(lambda: not mine.is_quiet())
     mine.close()
     assert not mine.is_quiet()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -13,8 +12,9 @@ from nodes.client import Cluster
 from nodes.client.work import Cancelled, Work
 from nodes.errors import StoreError
 from tests.client.fake_node import SECRET, FakeNode, answered, hangs, named
+from tests.support.waiting import TIMEOUT_S
 
-PATIENCE_S = 60.0  # the timeout of each call; a test that reaches it has failed
+CALL_TIMEOUT_S = 2 * TIMEOUT_S  # a call that is not cancelled outlasts the test
 WRITE = "UPDATE a SET b = 1"
 
 Node = Callable[..., FakeNode]
@@ -27,7 +27,7 @@ def threads() -> Iterator[ThreadPoolExecutor]:
 
 
 def connect(node: FakeNode, **options: int) -> Cluster:
-    return Cluster.connect("{}:{}".format(*node.address), secret=SECRET, timeout=PATIENCE_S, **options)
+    return Cluster.connect("{}:{}".format(*node.address), secret=SECRET, timeout=CALL_TIMEOUT_S, **options)
 
 
 def begin(threads: ThreadPoolExecutor, work: Work, call: Callable[[], object]) -> Future[object]:
@@ -41,10 +41,8 @@ def begin(threads: ThreadPoolExecutor, work: Work, call: Callable[[], object]) -
 
 
 def check_cancelled(call: Future[object]) -> None:
-    begun = time.monotonic()
     with pytest.raises(Cancelled):
-        call.result(PATIENCE_S)
-    assert time.monotonic() - begun < PATIENCE_S / 2
+        call.result(TIMEOUT_S)
 
 
 def test_a_call_that_waits_for_its_answer_ends_and_the_node_sees_its_connection_close(
@@ -78,7 +76,7 @@ def test_a_call_that_waits_for_a_connection_ends_and_leaves_the_queue(node: Node
 
 def test_a_call_that_is_connected_to_a_silent_node_ends(node: Node, threads: ThreadPoolExecutor) -> None:
     silent = node(1, greet=hangs)
-    with connect(silent, connect_timeout=int(PATIENCE_S)) as client:
+    with connect(silent, connect_timeout=int(CALL_TIMEOUT_S)) as client:
         work = Work()
         call = begin(threads, work, lambda: client.execute(WRITE))
         silent.until(lambda node: node.connections == 1)

@@ -1,14 +1,13 @@
 """`python -m tests.contract [--seeds N] [--first F]` runs random schedules on the logs, and exits with 1 on a failure.
 
-Each seed runs four schedules: both protocols, with fixed and with changing members. Without --first, half of the seeds
-are fixed and half are random. Progress is printed, so an interrupted search can resume with --first.
+Each seed runs four schedules: both protocols, with fixed and with changing members. Progress is printed, so an
+interrupted search can resume with --first.
 """
 
 from __future__ import annotations
 
 import argparse
 import multiprocessing
-import random
 import sys
 import time
 import traceback
@@ -40,15 +39,9 @@ def _one(seed: int) -> tuple[int, int, list[str]]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.contract")
     parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--first", type=int, help="run consecutive seeds from this one on, and no random ones")
+    parser.add_argument("--first", type=int, default=0, help="the first of the consecutive seeds")
     arguments = parser.parse_args()
-    if arguments.first is not None:
-        seeds = list(range(arguments.first, arguments.first + arguments.seeds))
-    else:
-        chance = random.SystemRandom()
-        fresh = [chance.randrange(1_000_000, 1_000_000_000) for _ in range(arguments.seeds // 2)]
-        seeds = [*range((arguments.seeds + 1) // 2), *fresh]
-        print("fresh seeds:", " ".join(map(str, fresh)) or "none")
+    seeds = range(arguments.first, arguments.first + arguments.seeds)
     began, failed, changes = time.monotonic(), 0, 0
     with multiprocessing.Pool(PROCESSES) as pool:
         for done, (seed, changed, broken) in enumerate(pool.imap(_one, seeds), start=1):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nodes.core.replicated_log import ReplicatedLog, Timing
 from tests.contract.log_cluster import LogCluster
 
 DATA = [b"v%d" % number for number in range(20)]
@@ -59,3 +60,25 @@ def test_a_replica_applies_the_rest_of_its_log_after_installing_a_copy(cluster: 
     assert cluster.install(3, copied)
     assert cluster.members[3].data == [*DATA, b"new"]
     assert not cluster[3].lacks_store
+
+
+def test_a_replica_without_a_store_does_not_block_an_election_by_answering_first(core: type[ReplicatedLog]) -> None:
+    """n3 has compacted entries that only it knows to be chosen. The others hold them, and send them in many pages."""
+    cluster = LogCluster(core, timing=Timing(max_batch_bytes=120), eager=3)
+    assert cluster.elect() == 3
+    cluster.run(3)
+    cluster.hold_disk(1)
+    cluster.hold_disk(2)
+    cluster.propose_many(3, DATA)
+    cluster.deliver_all()
+    cluster.cut = {(3, 1), (3, 2)}
+    cluster.release_disk(1)
+    cluster.release_disk(2)
+    cluster.deliver_all()
+    assert cluster.members[3].data == DATA
+    cluster.store(3)
+    cluster.compact(3, 10)
+    cluster.lose_store(3)
+    cluster.heal()
+    cluster.elect()
+    cluster.run_until(lambda: cluster.everyone_has(DATA))

@@ -196,9 +196,10 @@ def test_a_restart_at_any_step_changes_nothing(node: int, step: int) -> None:
     assert [disk.founding for disk in cluster.disks.values()] == 3 * [draw({1: b"i1", 2: b"i2", 3: b"i3"})]
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_loss_repeats_reordering_and_restarts_never_open_too_early(seed: int) -> None:
-    cluster, rng = Cluster(), random.Random(seed)
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(40))
+def test_loss_repeats_reordering_and_restarts_never_open_too_early(seed: int, offset: int) -> None:
+    cluster, rng = Cluster(), random.Random(seed + offset)
     for _ in range(400):
         action = rng.random()
         if action < 0.1:

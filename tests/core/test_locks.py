@@ -279,9 +279,10 @@ def some_need(rng: random.Random) -> dict[Node, int]:
     )
 
 
-@pytest.mark.parametrize("seed", range(60))
-def test_random_transactions_never_conflict_and_all_of_them_end(seed: int) -> None:
-    rng, model = random.Random(seed), Model()
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(60))
+def test_random_transactions_never_conflict_and_all_of_them_end(seed: int, offset: int) -> None:
+    rng, model = random.Random(seed + offset), Model()
     txns = [b"%02d" % number for number in range(8)]
     for _ in range(80):
         txn = rng.choice(txns)

@@ -120,10 +120,11 @@ def test_o07_the_counter_carries_into_the_milliseconds() -> None:
     assert oracle.take(1, CLOCK_MS + 1) == following + 1
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_no_value_is_issued_twice_across_leaders(seed: int) -> None:
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(20))
+def test_no_value_is_issued_twice_across_leaders(seed: int, offset: int) -> None:
     """Mixes O01, O02 and O05 at random: clocks jump, leaders change, and reservations are applied late or lost."""
-    rng = random.Random(seed)
+    rng = random.Random(seed + offset)
     oracle, reserved, last, in_log = Oracle(), 0, 0, [0]
     oracle.lead(0)
     for _ in range(300):

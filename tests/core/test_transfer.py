@@ -74,10 +74,11 @@ def test_an_older_transfer_does_not_replace_a_newer_one(number: int, epoch: int,
     assert Receiving(1, chunk(0)).is_newer_than(chunk(0, number, epoch)) is is_old
 
 
-@pytest.mark.parametrize("seed", range(200))
-def test_the_store_arrives_intact_despite_any_fault(seed: int) -> None:
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(200))
+def test_the_store_arrives_intact_despite_any_fault(seed: int, offset: int) -> None:
     """The laggard restarts up to three times. It writes all chunks, and writes them in order."""
-    rng = random.Random(seed)
+    rng = random.Random(seed + offset)
     content = rng.randbytes(rng.randint(1, 150))
     sending = Sending(NUMBER, len(content), CHUNK_BYTES)
     receiving: Receiving | None = None

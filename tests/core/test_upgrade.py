@@ -62,9 +62,10 @@ class Scene:
         return [upgrade.is_upgraded for upgrade in self.running.values()]
 
 
-@pytest.mark.parametrize("seed", range(100))
-def test_the_upgrade_is_safe_despite_crashes_and_finishes_when_all_nodes_run(seed: int) -> None:
-    scene = Scene(seed)
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(100))
+def test_the_upgrade_is_safe_despite_crashes_and_finishes_when_all_nodes_run(seed: int, offset: int) -> None:
+    scene = Scene(seed + offset)
     for _ in range(30):
         scene.running.pop(scene.rng.choice(NODES), None)
         scene.start(*scene.rng.sample(NODES, scene.rng.randint(0, 2)))

@@ -6,9 +6,7 @@ status is 1 if a test fails.
 
 from __future__ import annotations
 
-import subprocess
 import sys
-import tarfile
 import tempfile
 import unittest
 from collections.abc import Callable
@@ -20,27 +18,15 @@ from typing import Any
 import django
 from django.conf import settings
 
-from tests.e2e.atomic_worker import database
-from tests.e2e.cluster import ROOT, served
-from tests.postgres import server
+from tests.support.atomic_worker import database
+from tests.support.cluster import served
+from tests.support.django_source import fetch
+from tests.support.postgres import server
 
 SUITES = ("transactions", "transaction_hooks")
 LEFT_OUT = {
     "AtomicWithoutAutocommitTests": "without autocommit the caller commits, so distributed_atomic refuses to begin",
 }
-
-
-def fetch() -> Path:
-    """Downloads Django's tests and returns their folder."""
-    name = f"django-{django.get_version()}"
-    folder = ROOT / "build"
-    archive = folder / f"{name}.tar.gz"
-    if not archive.exists():
-        wish = ["--no-deps", "--no-binary", ":all:", "--dest", str(folder), f"django=={django.get_version()}"]
-        subprocess.run([sys.executable, "-m", "pip", "download", "--quiet", *wish], check=True)
-    with tarfile.open(archive) as source:
-        source.extractall(folder, [member for member in source if member.name.startswith(f"{name}/tests/")])
-    return folder / name / "tests"
 
 
 def atomic(using: str | Callable[..., Any] | None = None, **options: bool) -> Any:

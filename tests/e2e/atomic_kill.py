@@ -20,8 +20,8 @@ from pathlib import Path
 from random import Random
 
 from tests.e2e.atomic_site import Site
-from tests.e2e.atomic_worker import ACCOUNTS, BALANCE, DATABASES, STEPS, WITH_STORE
-from tests.e2e.cluster import NotReady, kept_if_failed, served
+from tests.support.atomic_worker import ACCOUNTS, BALANCE, DATABASES, STEPS, WITH_STORE
+from tests.support.cluster import NotReady, kept_if_failed, served
 
 ROUNDS = 25
 KILLS, STRIKES = 40, 2  # kills of programs and of each server per round; 1,000 and 100 in total

@@ -11,9 +11,9 @@ from typing import IO
 
 import psycopg
 
-from tests.e2e.atomic_worker import BALANCE, DATABASES, TABLES
-from tests.e2e.cluster import ROOT, LocalCluster, NotReady
-from tests.postgres import Server
+from tests.support.atomic_worker import BALANCE, DATABASES, TABLES
+from tests.support.cluster import ROOT, LocalCluster, NotReady
+from tests.support.postgres import Server
 
 SETTLED_S = 5.0
 
@@ -54,7 +54,7 @@ class Site:
         }
 
     def program(self, **wishes: object) -> subprocess.Popen[str]:
-        command = [sys.executable, "-m", "tests.e2e.atomic_worker", json.dumps(wishes | self.settings())]
+        command = [sys.executable, "-m", "tests.support.atomic_worker", json.dumps(wishes | self.settings())]
         said = subprocess.DEVNULL if wishes.get("settles") else subprocess.PIPE  # an unread pipe would fill up
         self.programs.append(subprocess.Popen(command, cwd=ROOT, stdout=said, stderr=self.log, text=True))
         return self.programs[-1]

@@ -18,9 +18,9 @@ from random import Random
 from nodes.client import Cluster
 from nodes.errors import HAPPENED, UNKNOWN, StoreError
 from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement
-from tests.e2e import bank, proof
 from tests.e2e.board import Board
-from tests.e2e.web import RestClient, RestError
+from tests.support import bank, proof
+from tests.support.web import RestClient, RestError
 
 RESOLVE_S = 60.0
 SHORT_TIMEOUT_MS, LONG_TIMEOUT_MS = 400, 10_000

@@ -1,4 +1,4 @@
-"""Provides real clusters. Each module shares one, because starting it takes seconds."""
+"""Provides a client, a web server and a browser for `local_cluster`."""
 
 from __future__ import annotations
 
@@ -8,16 +8,9 @@ import pytest
 from playwright.sync_api import Browser
 
 from nodes.client import Cluster
-from tests.e2e.browser import chromium
-from tests.e2e.cluster import LocalCluster, served
-from tests.e2e.web import WebServer
-
-
-@pytest.fixture(scope="module")
-def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Runs three nodes with six shards and three replicas. No node may exit unexpectedly."""
-    with served(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
+from tests.support.browser import chromium
+from tests.support.cluster import LocalCluster
+from tests.support.web import WebServer
 
 
 @pytest.fixture(scope="module")

@@ -11,6 +11,7 @@ It needs root, because it mounts and fills a small file system.
 from __future__ import annotations
 
 import argparse
+import secrets
 import shutil
 import statistics
 import sys
@@ -19,16 +20,15 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from random import Random
 from typing import Any
 
 from nodes.errors import StoreError
 from nodes.wire.credentials import CLIENT, NODE, OPERATOR
-from tests.e2e.clocks import ClockedCluster
-from tests.e2e.cluster import NotReady, kept_if_failed
 from tests.e2e.histories import FaultyCluster
 from tests.e2e.kill import Conductor, Round
-from tests.e2e.small_disk import filled, mounted
+from tests.support.clocks import ClockedCluster
+from tests.support.cluster import NotReady, kept_if_failed
+from tests.support.small_disk import filled, mounted
 from txstore.config.home import Home
 
 FAULT_S = 6.0
@@ -77,14 +77,14 @@ class Decay(Conductor):
 
     def change_stores(self, node: int) -> list[int]:
         """Kills the node and damages its shards' stores. A running node would read little from the disk."""
-        self._kill(node)
+        self.cluster.kill(node)
         for file in (self.cluster.home(node) / "data" / "engines").glob("s*.db"):
             change_bytes(file)
         return [node]
 
     def hide_segment(self, node: int) -> list[int]:
         """Hides the newest journal segment, without which the node must refuse to run."""
-        self._kill(node)
+        self.cluster.kill(node)
         newest = max((self.cluster.home(node) / "data").glob("segment-*"))
         hidden = newest.rename(self.cluster.home(node) / newest.name)
         time.sleep(FAULT_S)
@@ -113,12 +113,6 @@ class Decay(Conductor):
         time.sleep(FAULT_S)
         self.cluster.proxies.cut_off = 0
         return [node]
-
-    def _kill(self, node: int) -> None:
-        """Kills the node and waits until it is dead. It restarts a second later."""
-        process = self.cluster.processes[node]
-        self.cluster.kill(node)
-        process.wait()
 
     # -- one round
     def _strike(self, number: int, fault: str) -> tuple[Round, float]:
@@ -209,7 +203,7 @@ def main() -> int:
     parser.add_argument("--rate", type=float, default=60.0, help="transfers a second, over all clients")
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="txstore-decay-"))
-    seed = options.seed if options.seed is not None else Random().randrange(1_000_000)
+    seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
     return kept_if_failed(directory, lambda: run(directory, options.minutes, seed, options.rate))
 
 

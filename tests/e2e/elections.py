@@ -11,7 +11,7 @@ from typing import Any
 
 from nodes.core.paxos.ballots import node_of
 from nodes.reports.activity import LEADS
-from tests.e2e.cluster import LocalCluster, NotReady, number_of
+from tests.support.cluster import LocalCluster, NotReady, number_of
 
 Status = dict[str, Any]
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import os
+import secrets
 import statistics
 import sys
 import tempfile
@@ -30,14 +31,15 @@ from typing import NamedTuple
 from nodes.client import Cluster
 from nodes.core.txn.steps import ANSWERED
 from nodes.errors import StoreError
-from tests.e2e import bank, elections, writers
-from tests.e2e.cluster import LocalCluster, NotReady, kept_if_failed
+from tests.e2e import elections, writers
 from tests.e2e.kill import REST_S
 from tests.e2e.rounds import BACK_S, KILL, STOP, Calm, Round, missed_by, summary
 from tests.e2e.writers import BARE, KEYED, PROBES, SHARD, TRANSFER, Aim, AimedBoard, Party, Told, Write
+from tests.support import bank
+from tests.support.cluster import LocalCluster, NotReady, kept_if_failed
 
 LOAD_CLIENTS, FULL = 16, 1_000_000.0
-CALM_S, READY_S, SPREAD_S = 1.0, 60.0, 20.0
+CALM_S, TIMEOUT_S, SPREAD_S = 1.0, 60.0, 20.0
 SAMPLE_S, SAY_S = 0.5, 60.0
 
 
@@ -78,9 +80,9 @@ class Failover:
         self.stack.callback(self.cluster.terminate)
         self.cluster.start_all()
         self.cluster.wait_ready()
-        self.client: Cluster = self.stack.enter_context(self.cluster.client())
+        self.client: Cluster = self.stack.enter_context(self.cluster.client(timeout=10.0))
         writers.create(self.client, self.rows)
-        elections.spread(self.cluster, SPREAD_S, READY_S)
+        elections.spread(self.cluster, SPREAD_S, TIMEOUT_S)
         self.told.start()
         for process in self.processes:
             process.start()
@@ -147,7 +149,7 @@ class Failover:
     def _share(self, seen: Round, lost: Moment, write: Write) -> None:
         """Splits this write's time into its parts. It records nothing if the nodes' reports are incomplete."""
         survivors = [node for node in self.cluster.numbers if node != seen.aim.victim]
-        with self.cluster.client(*survivors) as client:
+        with self.cluster.client(*survivors, timeout=10.0) as client:
             steps = client.trace(write.id, timeout=10).steps
             status = client.status(timeout=10)
         needed = {f"s{seen.aim.shard}"} | ({f"c{seen.aim.coordinator}"} if write.kind == TRANSFER else set())
@@ -165,9 +167,9 @@ class Failover:
         back = self.cluster.start if seen.action == KILL else self.cluster.resume
         back(seen.aim.victim)
         try:
-            self.cluster.wait_ready(READY_S, caught_up=True)
+            self.cluster.wait_ready(TIMEOUT_S, caught_up=True)
             seen.caught_up_s = time.monotonic() - begun
-            seen.asked = elections.spread(self.cluster, SPREAD_S, READY_S)
+            seen.asked = elections.spread(self.cluster, SPREAD_S, TIMEOUT_S)
             seen.spread_s = time.monotonic() - begun
         except (NotReady, StoreError) as error:
             seen.violations.append(str(error))
@@ -186,7 +188,7 @@ class Failover:
 
     def calm(self, minutes: float) -> Calm:
         """Runs full load and counts the elections."""
-        elections.spread(self.cluster, SPREAD_S, READY_S)
+        elections.spread(self.cluster, SPREAD_S, TIMEOUT_S)
         before = last = elections.epochs(self.cluster.status())
         self.board.rate.value = FULL
         self.board.aim = Aim()
@@ -269,7 +271,7 @@ def main() -> int:
     parser.add_argument("--directory", type=Path, default=None, help="where the cluster's data goes; a new one in /tmp")
     options = parser.parse_args()
     directory = options.directory or Path(tempfile.mkdtemp(prefix="txstore-failover-"))
-    seed = options.seed if options.seed is not None else Random().randrange(1_000_000)
+    seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
     return kept_if_failed(directory, lambda: run(directory, options.rounds, options.minutes, seed, options.rate))
 
 

@@ -20,10 +20,10 @@ from nodes.client.threads import Threads, run
 from nodes.errors import StoreError
 from nodes.requests import Reply
 from nodes.wire.protocol import Call, Done, ToClient
-from tests.e2e import bank
 from tests.e2e.board import Board
 from tests.e2e.clients import Freshness
-from tests.e2e.cluster import LocalCluster
+from tests.support import bank
+from tests.support.cluster import LocalCluster
 
 KILL, STOP = "kill -9", "stop 10 s"
 RANDOM, ORACLE, TWO_PHASE, ALL = "random node", "c1's leader", "2PC leader", "all nodes"
@@ -84,8 +84,7 @@ class Strike:
     def kill(self, nodes: list[int]) -> float:
         """Kills the nodes and returns the monotonic time."""
         at = time.monotonic()
-        for node in nodes:
-            self.cluster.kill(node)
+        self.cluster.kill(*nodes)
         return at
 
     def stop(self, nodes: list[int]) -> list[ReadyRead]:

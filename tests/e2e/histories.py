@@ -8,6 +8,7 @@ clients' history. If it finds an anomaly, or a workload committed nothing, the e
 from __future__ import annotations
 
 import argparse
+import itertools
 import shutil
 import sys
 import tempfile
@@ -21,9 +22,9 @@ from typing import Any
 
 from monitoring.checks.verdicts import OK
 from monitoring.selfcheck.run import Finding, Wishes, run
-from tests.e2e.clocks import library
-from tests.e2e.cluster import HOST, LocalCluster, free_ports
 from tests.e2e.proxy import FAIR, Proxies, Weather
+from tests.support.clocks import library
+from tests.support.cluster import HOST, LocalCluster, free_ports
 
 LOSSY = Weather(dropped=0.05)
 SLOW = Weather(delayed=0.3, delay_s=0.3)
@@ -64,8 +65,10 @@ def _port(address: str) -> int:
 class Nemesis:
     """Causes faults of a few seconds each. After each one, all nodes run and messages flow normally."""
 
+    _seeds = itertools.count()  # each round has other faults
+
     def __init__(self, cluster: FaultyCluster, tell: Callable[[str], None]) -> None:
-        self.cluster, self.tell, self.rng = cluster, tell, Random()
+        self.cluster, self.tell, self.rng = cluster, tell, Random(next(self._seeds))
         self.faults: dict[str, Callable[[], None]] = {
             "kill -9": self.kill_one,
             "messages dropped": lambda: self.weather(LOSSY),
@@ -98,8 +101,7 @@ class Nemesis:
         time.sleep(FAULT_S)
 
     def kill_all(self) -> None:
-        for node in self.cluster.numbers:
-            self.cluster.kill(node)
+        self.cluster.kill(*self.cluster.numbers)
         time.sleep(FAULT_S)
 
     def stop_one(self) -> None:
@@ -150,7 +152,7 @@ def one_round(cluster: FaultyCluster, clients: int, tell: Callable[[str], None])
     wishes = Wishes(nemesis.turn_s, clients)
 
     def check() -> None:
-        with cluster.client() as client:
+        with cluster.client(timeout=10.0) as client:
             found.extend(run(client, wishes, lambda seconds, number: begun.set()))
 
     thread = threading.Thread(target=check)

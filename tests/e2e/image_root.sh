@@ -9,7 +9,7 @@ trap 'rm -rf --one-file-system "$roots"' EXIT
 chmod 755 "$roots"
 
 cd "$checkout"
-.venv/bin/python -m tests.e2e.image "$roots"
+.venv/bin/python -m tests.support.image "$roots"
 image=$roots/txstore
 du -sh "$image"
-TXSTORE_IMAGE=$image .venv/bin/python -m pytest tests/e2e/test_docker.py
+TXSTORE_IMAGE=$image .venv/bin/python -m pytest tests/e2e/deployment/test_docker.py

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import multiprocessing
+import secrets
 import statistics
 import sys
 import tempfile
@@ -24,11 +25,12 @@ from random import Random
 from nodes.client import Cluster
 from nodes.errors import StoreError, Unavailable
 from nodes.requests import Reply
-from tests.e2e import bank, clients, faults, proof
+from tests.e2e import clients, faults
 from tests.e2e.board import Board
-from tests.e2e.cluster import LocalCluster, NotReady, kept_if_failed
 from tests.e2e.observer import IN_DOUBT_MOST_MS, Collector, Observer
-from tests.e2e.web import WebServer
+from tests.support import bank, proof
+from tests.support.cluster import LocalCluster, NotReady, kept_if_failed
+from tests.support.web import WebServer
 
 NATIVES, RESTS = 4, 3
 WORST_S, MEDIAN_S = 3.0, 1.5
@@ -114,7 +116,7 @@ class Conductor:
         self.cluster.wait_ready()
         self.stack.callback(self.web.stop)
         self.web.start()
-        self.client: Cluster = self.stack.enter_context(self.cluster.client())
+        self.client: Cluster = self.stack.enter_context(self.cluster.client(timeout=10.0))
         bank.create(self.client, self.cluster.shards)
         self.balances = dict.fromkeys(range(1, bank.ACCOUNTS + 1), bank.START_BALANCE)
         self.collector.start()
@@ -273,7 +275,7 @@ def main() -> int:
     parser.add_argument("--directory", type=Path, default=None, help="where the cluster's data goes; a new one in /tmp")
     options = parser.parse_args()
     directory = options.directory or Path(tempfile.mkdtemp(prefix="txstore-kill-"))
-    seed = options.seed if options.seed is not None else Random().randrange(1_000_000)
+    seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
     return kept_if_failed(directory, lambda: run(directory, options.rounds, seed, options.rate, bars=True))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import random
 import re
 import signal
 import subprocess
@@ -14,14 +13,16 @@ import time
 from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
+from random import Random
 
 from nodes.client import Cluster
-from tests.e2e.cluster import ROOT, LocalCluster, served, tied_to_us
-from tests.e2e.test_supervisor import eventually
-from tests.e2e.web import WebServer
+from tests.support.cluster import ROOT, LocalCluster, served
+from tests.support.processes import tied_to_us
+from tests.support.waiting import eventually
+from tests.support.web import WebServer
 from txstore.worker.election import NAME
 
-TTL_S, WAIT_S = 0.5, 60.0
+TTL_S, TIMEOUT_S = 0.5, 60.0
 CHECK_EVERY_S = 5.0
 # The holder never looks at its lock, so only the fence stops it.
 HOLDER = f"""
@@ -31,7 +32,7 @@ from nodes.client import Cluster
 from nodes.errors import LockLost
 
 addresses, secret = addresses_and_secret()
-cluster = Cluster.connect(addresses, secret=secret, timeout={WAIT_S})
+cluster = Cluster.connect(addresses, secret=secret, timeout={TIMEOUT_S})
 while True:
     lock = cluster.lock("paused", ttl={TTL_S})
     lock.acquire()
@@ -55,15 +56,16 @@ def _started(nodes: LocalCluster, *arguments: str, **options: object) -> subproc
 
 def pause_holders(nodes: LocalCluster, rounds: int) -> None:
     """Fails if a holder writes after another has got its lock."""
+    rng = Random(0)
     with nodes.client() as cluster:
-        cluster.execute("CREATE TABLE fenced_writes (token BIGINT, n INT, PRIMARY KEY (token, n))", timeout=WAIT_S)
+        cluster.execute("CREATE TABLE fenced_writes (token BIGINT, n INT, PRIMARY KEY (token, n))", timeout=TIMEOUT_S)
         holder, counts, last = _started(nodes, "-c", HOLDER), [], 0
         try:
             for number in range(rounds):
                 _wait_for_write(cluster, last)
-                time.sleep(random.uniform(0, 0.05))
+                time.sleep(rng.uniform(0, 0.05))
                 holder.send_signal(signal.SIGSTOP)
-                with cluster.lock("paused", timeout=WAIT_S) as successor:
+                with cluster.lock("paused", timeout=TIMEOUT_S) as successor:
                     last = successor.token
                     counts.append((last, _written_before(cluster, last)))
                     holder.send_signal(signal.SIGCONT)
@@ -76,16 +78,17 @@ def pause_holders(nodes: LocalCluster, rounds: int) -> None:
 
 
 def _wait_for_write(cluster: Cluster, after: int) -> None:
-    eventually(lambda: cluster.query("SELECT count(*) FROM fenced_writes WHERE token > $1", [after])[0][0], WAIT_S)
+    eventually(lambda: cluster.query("SELECT count(*) FROM fenced_writes WHERE token > $1", [after])[0][0])
 
 
 def _written_before(cluster: Cluster, token: int) -> int:
-    return int(cluster.query("SELECT count(*) FROM fenced_writes WHERE token < $1", [token], WAIT_S)[0][0])
+    return int(cluster.query("SELECT count(*) FROM fenced_writes WHERE token < $1", [token], TIMEOUT_S)[0][0])
 
 
 def kill_beats(nodes: LocalCluster, rounds: int) -> list[float]:
     """Returns the seconds between two sendings of a check. Django's database must be prepared."""
-    log = nodes.directory / "beats"
+    rng = Random(0)
+    log = nodes.directory / "logs" / "beats"
 
     def start() -> subprocess.Popen[bytes]:
         with log.open("ab") as file:
@@ -93,7 +96,7 @@ def kill_beats(nodes: LocalCluster, rounds: int) -> list[float]:
             return _started(nodes, *beat, stdout=file, stderr=file)
 
     def wait_for(words: str | re.Pattern[str], count: int) -> None:
-        eventually(lambda: len(re.findall(words, log.read_text())) >= count, WAIT_S)
+        eventually(lambda: len(re.findall(words, log.read_text())) >= count)
 
     beats = [start(), start()]
     try:
@@ -102,8 +105,8 @@ def kill_beats(nodes: LocalCluster, rounds: int) -> list[float]:
                 wait_for("beat: Starting", 2 + number)
                 wait_for(SENT, len(SENT.findall(log.read_text())) + 1)
                 if number < rounds:
-                    time.sleep(random.uniform(0, CHECK_EVERY_S))
-                    pid = int(eventually(lambda: cluster.leader(NAME), WAIT_S).holder.rpartition(":")[2])
+                    time.sleep(rng.uniform(0, CHECK_EVERY_S))
+                    pid = int(eventually(lambda: cluster.leader(NAME)).holder.rpartition(":")[2])
                     next(each for each in beats if each.pid == pid).kill()
                     beats.append(start())
                     print(f"kill {number + 1} of {rounds}", end="\r", flush=True)

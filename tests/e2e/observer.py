@@ -10,8 +10,8 @@ from typing import Any
 
 from nodes.errors import HAPPENED, UNKNOWN, StoreError
 from tests.e2e.board import Board
-from tests.e2e.cluster import LocalCluster, number_of
-from tests.e2e.proof import COMMITTED, Transfer
+from tests.support.cluster import LocalCluster, number_of
+from tests.support.proof import COMMITTED, Transfer
 
 STATUS_EVERY_S = 0.2
 IN_DOUBT_MOST_MS = 5000
@@ -99,7 +99,7 @@ class Observer(threading.Thread):
         self.ages: list[tuple[float, int, int]] = []  # (when, how many, milliseconds of the oldest)
 
     def run(self) -> None:
-        with self.cluster.client() as client:
+        with self.cluster.client(timeout=10.0) as client:
             while not self.board.ended:
                 try:
                     status = client.status(wide=True, timeout=2)

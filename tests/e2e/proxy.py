@@ -20,7 +20,7 @@ import msgspec
 
 from nodes.wire.credentials import NODE
 from nodes.wire.frames import LENGTH_BYTES
-from tests.e2e.cluster import HOST
+from tests.support.cluster import HOST
 
 HANDSHAKE_FRAMES = 3
 REPEATED_WITHIN_S = 0.2
@@ -48,7 +48,7 @@ class Proxies:
         self.weather, self.cut_off = FAIR, 0
         self.counts: Counter[str] = Counter()
         self._ports = {node: (fronts[node], backs[node]) for node in fronts}
-        self._rng = Random()
+        self._rng = Random(0)
         self._loop = asyncio.new_event_loop()
         self._ready, self._ending = threading.Event(), asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=[self._serve()], daemon=True)

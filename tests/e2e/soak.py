@@ -11,6 +11,7 @@ Retention times are only a few minutes, so that the run reaches a steady state.
 from __future__ import annotations
 
 import argparse
+import secrets
 import shutil
 import statistics
 import sys
@@ -18,12 +19,11 @@ import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from random import Random
 
-from tests.e2e import bank, proof
-from tests.e2e.cluster import LocalCluster
 from tests.e2e.kill import REST_S, Conductor, Round
 from tests.e2e.plot import Series, plot
+from tests.support import bank, proof
+from tests.support.cluster import LocalCluster
 
 CONSTANTS = {"outcomes_kept_ms": 180_000, "txn_age_max_ms": 60_000, "history_kept_ms": 60_000}
 TURN_S, SAMPLE_S = 20.0, 2.0
@@ -160,7 +160,7 @@ def main() -> int:
     parser.add_argument("--plot", type=Path, default=Path("var/soak.svg"))
     options = parser.parse_args()
     directory = options.directory or Path(tempfile.mkdtemp(prefix="txstore-soak-", dir="/var/tmp"))
-    seed = options.seed if options.seed is not None else Random().randrange(1_000_000)
+    seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
     print(f"{options.minutes} minutes, seed {seed}, {CONSTANTS}, data in {directory}", flush=True)
     with Conductor(LocalCluster(directory, constants=CONSTANTS), seed, options.rate) as conductor:
         soak = Soak(conductor)

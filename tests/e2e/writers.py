@@ -21,10 +21,10 @@ from nodes import ids
 from nodes.client import Cluster
 from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
 from nodes.requests import ABORTED, COMMITTED, Request, Statement
-from tests.e2e import bank
 from tests.e2e.board import Board
 from tests.e2e.clients import RESOLVE_S, Crew, Worker
 from tests.e2e.observer import Collector
+from tests.support import bank
 
 LOAD, SHARD, TRANSFER, KEYED, BARE = "load", "shard", "transfer", "keyed", "bare"
 PROBES = {SHARD: 4, TRANSFER: 4, KEYED: 3, BARE: 3}

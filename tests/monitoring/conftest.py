@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.monitoring.cluster import forget, status
+from tests.support.statuses import forget, status
 
 answers: dict[str, Any] = {}
 

@@ -17,7 +17,7 @@ from monitoring.checks.record import Run, record
 from monitoring.checks.rules import CHECKS
 from monitoring.checks.verdicts import OK, Sample
 from monitoring.models import SignOfLife
-from tests.monitoring.cluster import forget, node, status
+from tests.support.statuses import forget, node, status
 
 NOW = datetime(2026, 3, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)

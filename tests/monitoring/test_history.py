@@ -16,8 +16,8 @@ from monitoring.history.store import DAY, HOUR, MINUTE, STEP, Period
 from monitoring.metrics import recent
 from nodes.metrics.definitions import METRICS
 from nodes.metrics.samples import sample
-from tests.admin.conftest import cluster as cluster
-from tests.admin.conftest import node, status
+from tests.support.fake_admin import cluster as cluster
+from tests.support.fake_admin import node, status
 
 pytestmark = pytest.mark.django_db
 T0 = 1_767_225_600  # 2026-01-01 00:00
@@ -126,8 +126,9 @@ def test_the_command_measures_the_history_of_the_home():
     with pytest.raises(CommandError, match="three days"):
         call_command("baselines")
     now, out = int(time.time()) // MINUTE, io.StringIO()
+    rng = Random(0)
     for minute in range(now - 3 * baseline.DAY, now):
-        store.write(MINUTE, minute * MINUTE, Period({"cpu:n1": Random().uniform(0.2, 0.22)}))
+        store.write(MINUTE, minute * MINUTE, Period({"cpu:n1": rng.uniform(0.2, 0.22)}))
     call_command("baselines", stdout=out)
     assert "12 of 12" in out.getvalue()
 

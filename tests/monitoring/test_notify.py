@@ -18,7 +18,7 @@ from monitoring import tasks
 from monitoring.alerts import notify
 from monitoring.checks.rules import ADVICE
 from monitoring.models import Flip
-from tests.receiver import Receiver, receiving
+from tests.support.receiver import Receiver, receiving
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 

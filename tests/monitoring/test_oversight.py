@@ -14,8 +14,8 @@ from monitoring.checks import oversight
 from monitoring.checks.record import standings
 from monitoring.checks.rules import SILENT_S, WATCH
 from monitoring.models import CheckResult, Flip, SignOfLife, Standing
-from tests.monitoring.cluster import forget
-from tests.receiver import Receiver, receiving
+from tests.support.receiver import Receiver, receiving
+from tests.support.statuses import forget
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("told")]
 

@@ -10,7 +10,7 @@ import pytest
 from monitoring.checks.collect import SOURCES
 from monitoring.checks.rules import CHECKS, MIB, Check, Sight, Trial, check_named
 from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing
-from tests.monitoring.cluster import group, node, status
+from tests.support.statuses import group, node, status
 
 BLIND = Sight(None, "no node answers")
 

@@ -12,7 +12,7 @@ from monitoring.checks.record import standings
 from monitoring.checks.runs import run_check
 from monitoring.models import CheckResult, Flip
 from nodes.errors import Conflict, ConflictInfo, Unavailable
-from tests.monitoring.cluster import node, status
+from tests.support.statuses import node, status
 
 pytestmark = pytest.mark.django_db
 

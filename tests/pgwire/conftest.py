@@ -1,4 +1,4 @@
-"""Each module shares one cluster and its SQL server."""
+"""Each file has its own SQL server, on the shared cluster."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.pgwire.site import SqlServer, site
+from tests.support.cluster import LocalCluster
+from tests.support.sql_server import SqlServer
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
-    with site(tmp_path_factory.mktemp("cluster"), shards=3) as started:
+def server(local_cluster: LocalCluster) -> Iterator[SqlServer]:
+    with SqlServer(local_cluster) as started:
         yield started
 
 

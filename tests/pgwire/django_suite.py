@@ -16,8 +16,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from tests.e2e.atomic_django import fetch
-from tests.e2e.cluster import ROOT
+from tests.support.cluster import ROOT
+from tests.support.django_source import fetch
 
 LOGS = ROOT / "build" / "django-suite"
 # `runtests.py` leaves out the first three too. The last one tests the sources of Django's manual.

@@ -22,8 +22,8 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 
 from nodes.mirror.server import installation
-from tests.pgwire.site import SqlServer, site
-from tests.sql.reference import reference
+from tests.support.reference import reference
+from tests.support.sql_server import SqlServer, site
 
 TABLES = 20
 TABLE = """CREATE TABLE t{n} (

@@ -16,7 +16,7 @@ from django.conf import settings
 from django.core.management import call_command
 from django.db import connections, transaction
 
-from tests.e2e.atomic_worker import database
+from tests.support.atomic_worker import database
 
 
 def die(*_: object) -> None:

@@ -18,8 +18,8 @@ from xml.etree import ElementTree
 
 from psycopg.conninfo import make_conninfo
 
-from tests.e2e.cluster import ROOT
-from tests.pgwire.site import site
+from tests.support.cluster import ROOT
+from tests.support.sql_server import site
 
 EXCEPTIONS = Path(__file__).with_name("psycopg_exceptions.toml")
 LOG = ROOT / "build" / "psycopg-suite.log"

@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from tests.pgwire.site import WAIT_S
+from tests.support.waiting import TIMEOUT_S
 from txstore.pgwire.wire.messages import Fields, cells, framed, strings
 
 SYNC, FLUSH = framed(b"S"), framed(b"H")
@@ -51,7 +51,7 @@ class Raw:
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self.socket = socket.socket(fileno=os.dup(connection.fileno()))
-        self.socket.settimeout(WAIT_S)
+        self.socket.settimeout(TIMEOUT_S)
         self._file = self.socket.makefile("rb")
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from random import Random, randrange
+from random import Random
 from typing import Any
 
 import psycopg
@@ -19,15 +19,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from psycopg import errors
 
-from tests.e2e.cluster import HOST, free_ports
-from tests.e2e.test_supervisor import eventually
 from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query, startup
-from tests.pgwire.site import PASSWORD, WAIT_S, SqlServer
+from tests.support.cluster import HOST, free_ports
+from tests.support.sql_server import PASSWORD, SqlServer
+from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.pgwire.server import MOST_STRANGERS
 from txstore.pgwire.wire import startup as limits
 from txstore.pgwire.wire.messages import framed, strings
 
-ROUNDS = int(os.environ.get("FUZZ_ROUNDS", 3_000))  # `make protocol-fuzz` sets more
+ROUNDS = int(os.environ.get("FUZZ_ROUNDS", 1_000))  # `make protocol-fuzz` sets more
 SAMPLES = [
     "BEGIN ISOLATION LEVEL SERIALIZABLE, READ ONLY", "ROLLBACK TO SAVEPOINT a", "SAVEPOINT a", "COMMIT AND CHAIN",
     "SET LOCAL a.b TO E'x\\n', -1.5", "SHOW TIME ZONE", "RESET ALL", "PREPARE p (int, numeric(1)) AS SELECT $1",
@@ -84,6 +84,7 @@ def test_a_reader_can_neither_write_nor_lock(server: SqlServer, sql: str) -> Non
         assert reader.execute("SELECT id, last_value FROM t, t_id_seq").fetchall() == [(1, 1)]
 
 
+@pytest.mark.long
 def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
     def is_refused(connection: psycopg.Connection[Any], sql: str) -> bool:
         with suppress(psycopg.Error):
@@ -96,12 +97,12 @@ def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
         bound.socket.sendall(parse("DELETE FROM t") + bind())
         early.execute("BEGIN")
         server.shell(f"{writer} user.groups.set(Group.objects.filter(name='readers'))")
-        eventually(lambda: is_refused(probe, "DELETE FROM t WHERE false"), WAIT_S)
+        eventually(lambda: is_refused(probe, "DELETE FROM t WHERE false"))
         assert is_refused(early, "SELECT * FROM t FOR UPDATE")
         assert "E 42501" in bound.ask(execute(), SYNC)
         early.execute("ROLLBACK")
         server.shell(f"{writer} user.groups.clear(); user.set_password('new'); user.save()")
-        eventually(lambda: is_refused(probe, "SELECT 1") and probe.closed, WAIT_S)
+        eventually(lambda: is_refused(probe, "SELECT 1") and probe.closed)
     assert "password authentication failed" in refusal(server, "writer", password=PASSWORD)
     assert "may not read" in refusal(server, "writer", password="new")
 
@@ -120,7 +121,7 @@ def test_tls_binds_the_password_to_the_certificate(server: SqlServer, tmp_path: 
         strict = {"sslmode": "verify-ca", "sslrootcert": str(file), "channel_binding": "require"}
         with secure.connect("reader", **strict) as reader:
             assert reader.execute("SELECT repeat('x', 1000000), %s", ["y" * 1_000_000]).fetchone()[1][-1] == "y"
-        with socket.create_connection((HOST, secure.port), WAIT_S) as injected:
+        with socket.create_connection((HOST, secure.port), TIMEOUT_S) as injected:
             injected.sendall(struct.pack(">II", 8, 80877103) + startup(user="reader"))
             assert b"unencrypted data" in injected.recv(1_000)
 
@@ -131,10 +132,11 @@ def test_libpq_goes_on_to_the_next_host(server: SqlServer) -> None:
         assert connection.execute("SHOW statement_timeout").fetchone() == ("5000",)
 
 
+@pytest.mark.long
 def test_silent_strangers_cannot_keep_others_out(server: SqlServer) -> None:
     with ExitStack() as stack:
         strangers = [
-            stack.enter_context(socket.create_connection((HOST, server.port), WAIT_S, ("127.0.0.9", 0)))
+            stack.enter_context(socket.create_connection((HOST, server.port), TIMEOUT_S, ("127.0.0.9", 0)))
             for _ in range(MOST_STRANGERS + 10)
         ]
         server.connect("reader").close()
@@ -156,21 +158,21 @@ def mutated(random: Random, message: bytes) -> bytes:
 def no_leak(server: SqlServer) -> Iterator[None]:
     descriptors, memory = server.descriptors(), server.resident_mb()
     yield
-    eventually(lambda: server.descriptors() <= descriptors + 5, WAIT_S)
+    eventually(lambda: server.descriptors() <= descriptors + 5)
     print(f"the server had {memory} MB, and now has {server.resident_mb()} MB")
     assert server.resident_mb() < memory + 30
 
 
+@pytest.mark.fuzz
 @pytest.mark.usefixtures("no_leak")
-def test_malformed_messages_do_not_log_in(server: SqlServer) -> None:
-    random, first = Random(seed := randrange(10**9)), b"n,,n=,r=abc"
-    print("seed", seed)
+def test_malformed_messages_do_not_log_in(server: SqlServer, seed: int) -> None:
+    random, first = Random(seed), b"n,,n=,r=abc"
     for _ in range(ROUNDS // 10):
         start = mutated(random, b"-" + startup(user="unknown", database="txstore"))[1:]
         answer = framed(b"p", strings("SCRAM-SHA-256") + struct.pack(">I", len(first)) + first)
         rest = [answer, framed(b"p", b"c=biws,r=abc,p=" + b"A" * 43 + b"="), query("SELECT 1")]
         with (
-            socket.create_connection((HOST, server.port), WAIT_S, ("127.0.0.8", 0)) as stranger,
+            socket.create_connection((HOST, server.port), TIMEOUT_S, ("127.0.0.8", 0)) as stranger,
             suppress(ConnectionError),
         ):
             stranger.sendall(start + b"".join(mutated(random, each) for each in rest))
@@ -179,10 +181,10 @@ def test_malformed_messages_do_not_log_in(server: SqlServer) -> None:
     assert server.log.read_text() == ""
 
 
+@pytest.mark.fuzz
 @pytest.mark.usefixtures("no_leak")
-def test_malformed_messages_of_a_user_get_errors(server: SqlServer) -> None:
-    random = Random(seed := randrange(10**9))
-    print("seed", seed)
+def test_malformed_messages_of_a_user_get_errors(server: SqlServer, seed: int) -> None:
+    random = Random(seed)
     binary = struct.pack(">HHHI", 1, 1, 1, 12)
     with server.connect("reader") as reader, closing(Raw(reader)) as raw:
         for _ in range(ROUNDS):

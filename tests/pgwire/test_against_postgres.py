@@ -12,7 +12,7 @@ import pytest
 from psycopg import pq
 
 from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
-from tests.pgwire.site import SqlServer
+from tests.support.sql_server import SqlServer
 from txstore.pgwire.wire.messages import framed, strings
 
 Both = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]

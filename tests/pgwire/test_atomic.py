@@ -10,10 +10,11 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 
-from tests import postgres
-from tests.e2e.cluster import ROOT
-from tests.e2e.test_supervisor import eventually
-from tests.pgwire.site import WAIT_S, SqlServer
+from tests.support import postgres
+from tests.support.cluster import ROOT
+from tests.support.sql_server import SqlServer
+from tests.support.tiers import long
+from tests.support.waiting import TIMEOUT_S, eventually
 
 TABLE = "CREATE TABLE moves (id text PRIMARY KEY, parent text REFERENCES moves DEFERRABLE INITIALLY DEFERRED)"
 
@@ -31,7 +32,7 @@ def run(server: SqlServer, billing: str, mishap: str) -> str:
     cluster = {"nodes": server.cluster.endpoints(), "secret": server.cluster.secret.decode()}
     given = {"port": server.port, "password": server.web.password, "billing": billing, "mishap": mishap, **cluster}
     command = [sys.executable, "-m", "tests.pgwire.mover", json.dumps(given)]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_S)
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
     return ended.stdout.strip() if ended.returncode == 0 else "died" if ended.returncode < 0 else ended.stderr
 
 
@@ -39,14 +40,14 @@ def run(server: SqlServer, billing: str, mishap: str) -> str:
     ("mishap", "said", "counts"),
     [
         ("nothing", "hook", [1, 1]),
-        ("default is unused", "hook", [0, 1]),
-        ("billing is unused", "hook", [1, 0]),
-        ("the code raises", "KeyError", [0, 0]),
+        long("default is unused", "hook", [0, 1]),
+        long("billing is unused", "hook", [1, 0]),
+        long("the code raises", "KeyError", [0, 0]),
         ("the store refuses the commit", "IntegrityError", [0, 0]),
-        ("the store is marked for rollback", "", [0, 0]),
-        ("the client is used too", "RuntimeError", [0, 0]),
-        ("billing is not named", "hook", [1, 0]),
-        ("billing is not named, and the client is used too", "RuntimeError", [0, 0]),
+        long("the store is marked for rollback", "", [0, 0]),
+        long("the client is used too", "RuntimeError", [0, 0]),
+        long("billing is not named", "hook", [1, 0]),
+        long("billing is not named, and the client is used too", "RuntimeError", [0, 0]),
         ("death before the decision", "died", [0, 0]),
         ("death after the decision", "died", [1, 1]),
     ],
@@ -63,6 +64,6 @@ def test_both_databases_commit_or_neither(server, connection, billing: str, mish
             return is_settled()
 
         assert is_settled() == (said != "died")
-        eventually(lambda: is_settled() or settle(), WAIT_S)
+        eventually(lambda: is_settled() or settle())
         count = "SELECT count(*) FROM moves WHERE id = %s"
         assert [each.execute(count, [mishap]).fetchone()[0] for each in (connection, other)] == counts

@@ -10,7 +10,7 @@ from typing import Any
 
 import psycopg
 
-from tests.pgwire.site import SqlServer
+from tests.support.sql_server import SqlServer
 
 SCHEMA = """CREATE SCHEMA sales; CREATE TYPE size AS ENUM ('small', 'large');
 CREATE TABLE shops (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, name varchar(20) NOT NULL UNIQUE, size size);

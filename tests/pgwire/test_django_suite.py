@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.atomic_django import fetch
 from tests.pgwire.django_suite import run
+from tests.support.django_source import fetch
+from tests.support.tiers import long
 
 SELECTION = "basic aggregation annotations bulk_create expressions get_or_create lookup many_to_many queries update"
 
 
-@pytest.mark.timeout(900)
-def test_a_selection_of_djangos_tests_passes() -> None:
-    counts, failures = run(fetch(), SELECTION.split())
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize(
+    ("modules", "least"), [pytest.param("basic update", 100, id="few"), long(SELECTION, 1_200, id="ten")]
+)
+def test_a_selection_of_djangos_tests_passes(modules: str, least: int) -> None:
+    counts, failures = run(fetch(), modules.split())
     assert failures == []
-    assert counts["ran"] - counts["skipped"] - counts["listed"] > 1_200
+    assert counts["ran"] - counts["skipped"] - counts["listed"] > least

@@ -12,9 +12,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.e2e.test_supervisor import eventually
 from tests.pgwire.raw import FLUSH
-from tests.pgwire.site import WAIT_S, SqlServer, site
+from tests.support.sql_server import SqlServer, site
+from tests.support.waiting import TIMEOUT_S, eventually
 
 Connection = psycopg.Connection[Any]
 
@@ -59,7 +59,7 @@ def heard(connection: Connection, sender: Connection) -> list[tuple[str, str]]:
     connection.execute("LISTEN done")
     sender.execute("NOTIFY done")
     found = []
-    for each in connection.notifies(timeout=WAIT_S):
+    for each in connection.notifies(timeout=TIMEOUT_S):
         if each.channel == "done":
             break
         found.append((each.channel, each.payload))
@@ -103,10 +103,11 @@ def test_a_notification_commits_with_the_writes_and_waits_for_an_open_transactio
                     connection.execute("SELECT pg_notify(%s, id::text) FROM jobs", ["jobs"])
             connection.execute("LISTEN other; NOTIFY other")
             assert list(listener.notifies(timeout=0.2)) == []
-        first, *_ = listener.notifies(timeout=WAIT_S, stop_after=1)
+        first, *_ = listener.notifies(timeout=TIMEOUT_S, stop_after=1)
         assert first == ("jobs", "2", connection.info.backend_pid)
 
 
+@pytest.mark.long
 def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(tmp_path: Path) -> None:
     with (
         site(tmp_path, shards=3) as server,
@@ -127,10 +128,10 @@ def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(tmp_path
         for count in range(30):
             if count == 10:
                 server.cluster.kill(1)  # the supervisor starts it again
-            eventually(send, WAIT_S)
+            eventually(send)
         got = list[int]()
         while sent[-1] not in got:
-            arrived = [int(each.payload) for each in listener.notifies(timeout=WAIT_S, stop_after=1)]
+            arrived = [int(each.payload) for each in listener.notifies(timeout=TIMEOUT_S, stop_after=1)]
             assert arrived, f"some of {sent} are missing in {got}"
             got += arrived
         assert (got, set(sent) - set(got)) == (sorted(set(got)), set())
@@ -141,7 +142,7 @@ def test_a_stray_flush_does_not_stop_the_delivery(server: SqlServer, connection:
         listener.execute("LISTEN stray")
         os.write(listener.fileno(), FLUSH)
         connection.execute("NOTIFY stray")
-        assert len(list(listener.notifies(timeout=WAIT_S, stop_after=1))) == 1
+        assert len(list(listener.notifies(timeout=TIMEOUT_S, stop_after=1))) == 1
 
 
 def test_an_idempotency_key_is_not_ignored(connection: Connection) -> None:
@@ -150,6 +151,7 @@ def test_an_idempotency_key_is_not_ignored(connection: Connection) -> None:
         connection.execute("NOTIFY once")
 
 
+@pytest.mark.long
 def test_limits_protect_the_senders_and_the_server(server: SqlServer, connection: Connection) -> None:
     server.add_users()
     flood = "SELECT pg_notify('flood', n || repeat('x', 7900)) FROM generate_series(1, %s) AS n"
@@ -168,5 +170,5 @@ def test_limits_protect_the_senders_and_the_server(server: SqlServer, connection
         said = list[str]()
         slow.add_notice_handler(lambda notice: said.append(notice.message_primary))
         with pytest.raises(psycopg.OperationalError):
-            list(slow.notifies(timeout=WAIT_S))
+            list(slow.notifies(timeout=TIMEOUT_S))
         assert "too many notifications are unread" in said[0]

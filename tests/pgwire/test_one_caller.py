@@ -12,9 +12,9 @@ from contextlib import ExitStack, closing, suppress
 import psycopg
 import pytest
 
-from tests.e2e.test_supervisor import eventually
 from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query
-from tests.pgwire.site import WAIT_S, SqlServer
+from tests.support.sql_server import SqlServer
+from tests.support.waiting import eventually
 from txstore.pgwire.turns import TURN_S, Turns
 from txstore.pgwire.wire.messages import framed
 
@@ -47,6 +47,7 @@ def users(server: SqlServer) -> None:
         admin.execute("CREATE TABLE t (v text)")
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("name", FLOODS)
 def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: psycopg.Connection, name: str) -> None:
     """It reads the CPU time of the server, so that a busy machine does not matter."""
@@ -65,6 +66,7 @@ def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: p
     assert longest < 0.4
 
 
+@pytest.mark.long
 def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) -> None:
     before, stray = server.resident_mb(), bytes(15 << 20)
     with ExitStack() as stack:
@@ -74,10 +76,11 @@ def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) ->
         assert server.resident_mb() < before + 150
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", HOARDS)
 def test_what_a_connection_holds_while_it_waits_counts_for_its_user(server: SqlServer, name: str) -> None:
     count, hoard = HOARDS[name]
-    eventually(lambda: not is_refused(server), WAIT_S)
+    eventually(lambda: not is_refused(server))
     with ExitStack() as stack:
         sockets = []
         for _ in range(count):
@@ -85,7 +88,7 @@ def test_what_a_connection_holds_while_it_waits_counts_for_its_user(server: SqlS
             with suppress(ConnectionError):  # the server ends a connection whose message no longer fits
                 raw.socket.sendall(hoard)
             sockets.append(raw.socket)
-        eventually(lambda: any(b"C53400" in peeked(each) for each in sockets) or is_refused(server), WAIT_S)
+        eventually(lambda: any(b"C53400" in peeked(each) for each in sockets) or is_refused(server))
 
 
 def peeked(connection: socket.socket) -> bytes:

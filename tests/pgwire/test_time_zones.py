@@ -8,7 +8,8 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.pgwire.site import SqlServer
+from tests.support.sql_server import SqlServer
+from tests.support.tiers import sampled
 
 ZONES = ["'Europe/Berlin'", "'america/st_johns'", "'Australia/Lord_Howe'", "-3.5", "2", "'GMT+02:00'", "'UTC'"]
 # Berlin's clocks skip the second of these times, and repeat the fourth.
@@ -53,7 +54,7 @@ STYLED = [
 ]
 
 
-@pytest.mark.parametrize("zone", ZONES)
+@pytest.mark.parametrize("zone", sampled(ZONES, 3))
 def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, database: str, zone: str) -> None:
     def rows(connection: psycopg.Connection[Any], sql: str) -> list[list[bytes | None]]:
         results = [connection.pgconn.exec_params(sql.encode(), [], result_format=format) for format in (0, 1)]

@@ -14,13 +14,15 @@ from typing import Any
 import asyncpg
 import psycopg
 import psycopg2
+import pytest
 import sqlalchemy
 from sqlalchemy import orm
 
 from nodes.mirror.server import installation
-from tests.e2e.cluster import ROOT
-from tests.e2e.test_documents import examples
-from tests.pgwire.site import WAIT_S, SqlServer
+from tests.support.cluster import ROOT
+from tests.support.docs import examples
+from tests.support.sql_server import SqlServer
+from tests.support.waiting import TIMEOUT_S
 
 SHOP = """
 CREATE SCHEMA shop;
@@ -44,7 +46,7 @@ INSERT INTO shop.orders (customer, tags, picture, price, at)
 
 def run(program: str, *arguments: str, env: dict[str, str] | None = None, given: str = "") -> str:
     command = [installation() / program, *arguments]
-    ended = subprocess.run(command, env=env, input=given, capture_output=True, text=True, timeout=3 * WAIT_S)
+    ended = subprocess.run(command, env=env, input=given, capture_output=True, text=True, timeout=3 * TIMEOUT_S)
     assert ended.returncode == 0, ended.stderr
     return ended.stdout
 
@@ -146,7 +148,7 @@ def manage(*arguments: str, **variables: str) -> str:
     """Runs a command of the Django project in the folder `shop`."""
     command = [sys.executable, "-m", "django", *arguments]
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.pgwire.shop.settings", **variables}
-    ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=4 * WAIT_S)
+    ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=4 * TIMEOUT_S)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     return ended.stdout + ended.stderr
 
@@ -154,7 +156,7 @@ def manage(*arguments: str, **variables: str) -> str:
 def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer) -> None:
     options = ["-Duser.timezone=Europe/Berlin", "-cp", "/usr/share/java/postgresql.jar"]
     command = ["java", *options, Path(__file__).with_name("Jdbc.java")]
-    printed = subprocess.check_output(command, env=server.environment(), text=True, timeout=5 * WAIT_S).splitlines()
+    printed = subprocess.check_output(command, env=server.environment(), text=True, timeout=5 * TIMEOUT_S).splitlines()
     row = "2024-07-01 12:00:00.0 | 2024-07-01 12:00:00+02 | 1.50"
     assert printed == [*[row] * 20, "id int8", "at timestamptz", "n numeric"]
 
@@ -166,5 +168,6 @@ def test_django_migrates_inspects_and_dumps(server: SqlServer) -> None:
     assert '"codename": "add_line"' in manage("dumpdata", "auth.permission", **where)
 
 
+@pytest.mark.long
 def test_djangos_tests_get_a_cluster_of_their_own() -> None:
     assert "Ran 11 tests" in manage("test", "tests.pgwire.shop.cases", SHOP_PORT="1", SHOP_PASSWORD="")

@@ -18,9 +18,10 @@ import pytest
 from psycopg import errors
 
 from nodes.errors import OutcomeUnknown
-from tests.e2e.test_supervisor import eventually
 from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
-from tests.pgwire.site import PASSWORD, WAIT_S, SqlServer, site
+from tests.support.sql_server import PASSWORD, SqlServer, site
+from tests.support.tiers import long
+from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.pgwire.errors import fields_of
 
 Connection = psycopg.Connection[Any]
@@ -75,6 +76,7 @@ def test_the_loser_of_a_conflict_gets_40001(server: SqlServer, connection: Conne
     assert one(connection, f"SELECT sum(balance) FROM {table}") == 900
 
 
+@pytest.mark.long
 def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Connection, table: str) -> None:
     """Each answer must be true: a transfer is in the ledger exactly if its client learns that it committed."""
     connection.execute(f"CREATE TABLE {table}_ledger (id uuid PRIMARY KEY)")
@@ -99,11 +101,10 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
         try:
             for node in (*server.cluster.numbers, 0):
                 wanted = len(committed) + 20
-                eventually(lambda n=wanted: len(committed) > n or any(each.done() for each in workers), WAIT_S)
+                eventually(lambda n=wanted: len(committed) > n or any(each.done() for each in workers))
                 if node:
                     server.cluster.kill(node)
-                    server.cluster.wait_ended(node)
-                    server.cluster.wait_ready(WAIT_S, caught_up=True)
+                    server.cluster.wait_ready(caught_up=True)
         finally:
             is_over.append(True)
         for each in workers:
@@ -121,7 +122,7 @@ def test_the_last_transaction_has_a_fate_and_its_past_can_be_read(connection: Co
     before = one(connection, "SELECT clock_timestamp()")
     first = one(connection, "SHOW txstore.last_transaction")
     assert connection.execute("SELECT txstore.fate(%s)", [first], prepare=True).fetchall() == [("committed",)]
-    eventually(lambda: one(connection, "SELECT now() > %s + interval '2 s'", before), WAIT_S)
+    eventually(lambda: one(connection, "SELECT now() > %s + interval '2 s'", before))
     connection.execute(f"DELETE FROM {table}")
     assert one(connection, "SHOW txstore.last_transaction") != first
     connection.execute("SELECT set_config('txstore.as_of', %s, false)", [(before + timedelta(seconds=1)).isoformat()])
@@ -185,7 +186,7 @@ def test_copy_out_belongs_to_the_transaction_of_its_query(server: SqlServer, con
             connection.execute(f"SELECT * FROM {table} FOR UPDATE NOWAIT")
 
 
-@pytest.mark.parametrize("begin", ["", "BEGIN", "BEGIN READ ONLY"])
+@pytest.mark.parametrize("begin", [long(""), "BEGIN", long("BEGIN READ ONLY")])
 def test_many_rows_go_in_and_come_out(connection: Connection, table: str, begin: str) -> None:
     with connection.cursor().copy(f"COPY {table} FROM STDIN") as copy:
         copy.write("".join(f"{number}\t1\n" for number in range(11, 12_001)))
@@ -206,12 +207,12 @@ def test_a_cancelled_statement_stops_and_changes_nothing(server, connection, tab
     connection.execute(f"SET statement_timeout = 0; {begin.format(table)}")
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(connection.execute, sql.format(table))
-        eventually(is_running(server, "pg_sleep"), WAIT_S)
+        eventually(is_running(server, "pg_sleep"))
         connection.cancel_safe()
-        assert isinstance(running.exception(WAIT_S), errors.QueryCanceled)
+        assert isinstance(running.exception(TIMEOUT_S), errors.QueryCanceled)
     connection.execute("ROLLBACK")
     assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
-    eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
+    eventually(lambda: not is_running(server, "pg_sleep")())
 
 
 def test_a_copy_that_waits_for_its_data_is_cancelled(connection: Connection, table: str) -> None:
@@ -270,12 +271,12 @@ def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, v
         number = victim.info.backend_pid
         victim.execute(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}")
         running = pool.submit(victim.execute, f"SELECT pg_sleep(600) FROM (VALUES (1)) AS v LEFT JOIN {table} ON true")
-        eventually(is_running(server, "pg_sleep"), WAIT_S)
+        eventually(is_running(server, "pg_sleep"))
         assert [one(stranger, stop, number), one(connection, stop, 0), running.done()] == [False, False, False]
         assert one(connection, stop, number)
-        assert isinstance(running.exception(WAIT_S), error)
+        assert isinstance(running.exception(TIMEOUT_S), error)
         assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
-    eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
+    eventually(lambda: not is_running(server, "pg_sleep")())
 
 
 @pytest.mark.parametrize("script", ["BEGIN; {}; {}; COMMIT", "{}; {}", "{1}; {0}"])
@@ -292,16 +293,16 @@ def test_a_terminated_session_has_committed_only_if_it_says_so(server, connectio
         with connection.transaction(force_rollback=True):
             connection.execute(f"UPDATE {table} SET balance = 0 WHERE id = 1")
             waiting = pool.submit(victim.execute, script.format(f"DELETE FROM {table} WHERE id = 1"))
-            eventually(is_running(server, "DELETE"), WAIT_S)
+            eventually(is_running(server, "DELETE"))
             assert one(connection, "SELECT pg_terminate_backend(%s)", number)
-        error = waiting.exception(WAIT_S)
+        error = waiting.exception(TIMEOUT_S)
     assert isinstance(error, errors.AdminShutdown) or (error is None and "BEGIN" not in script)
     assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == (10 if error else 9)
 
 
 def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server, connection, table: str) -> None:
     """Drivers raise an error unless ReadyForQuery follows the tag, so they would report a commit as failed."""
-    rng, answered = Random(), list[int]()
+    rng, answered = Random(0), list[int]()
     with ThreadPoolExecutor(1) as pool:
         for id in range(100, 130):
             with closing(server.connect()) as victim:
@@ -310,7 +311,7 @@ def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server,
                 for _ in range(rng.randrange(8)):
                     connection.execute("SHOW TimeZone")
                 connection.execute("SELECT pg_terminate_backend(%s)", [number])
-                answered += [] if writing.exception(WAIT_S) else [id]
+                answered += [] if writing.exception(TIMEOUT_S) else [id]
     assert [id for (id,) in connection.execute(f"SELECT id FROM {table} WHERE id >= 100 ORDER BY id")] == answered
 
 
@@ -323,6 +324,7 @@ def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connec
             assert raw.ask()[-1].startswith("Z") == one(connection, f"SELECT count(*) FROM {table} WHERE id = {id}")
 
 
+@pytest.mark.long
 def test_a_rollback_does_not_wait_for_each_advisory_lock_if_no_node_answers(tmp_path: Path) -> None:
     locks = [f"SELECT pg_advisory_xact_lock({n})" for n in range(30)]
     with site(tmp_path, nodes=1, shards=1, replicas=1) as server, ThreadPoolExecutor(1) as pool:
@@ -330,7 +332,7 @@ def test_a_rollback_does_not_wait_for_each_advisory_lock_if_no_node_answers(tmp_
             holder.execute("; ".join(["BEGIN", *locks]))
             server.cluster.pause(1)
             try:
-                pool.submit(holder.execute, "ROLLBACK").exception(WAIT_S)
+                pool.submit(holder.execute, "ROLLBACK").exception(TIMEOUT_S)
             finally:
                 server.cluster.resume(1)
         with server.connect() as other:
@@ -354,15 +356,15 @@ def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: 
     with closing(server.connect()) as other, closing(Raw(other)) as raw:
         raw.ask(query(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}"))
         raw.socket.sendall(query(f"SELECT pg_sleep(600) FROM generate_series(1, 2) LEFT JOIN {table} ON true"))
-        eventually(is_running(server, "pg_sleep"), WAIT_S)
+        eventually(is_running(server, "pg_sleep"))
         raw.socket.shutdown(2)
-    eventually(lambda: not is_running(server, "pg_sleep")(), WAIT_S)
+    eventually(lambda: not is_running(server, "pg_sleep")())
     assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
 
 
 def test_sessions_read_one_shard_each_at_a_common_snapshot(server: SqlServer, connection: Connection) -> None:
     connection.execute("CREATE TABLE spread (id int PRIMARY KEY)")
-    connection.execute("INSERT INTO spread SELECT generate_series(1, 18000)")
+    connection.execute("INSERT INTO spread SELECT generate_series(1, 36000)")
     with pytest.raises(psycopg.errors.InvalidTransactionState):
         connection.execute("SHOW txstore.snapshot")
     connection.execute("BEGIN READ ONLY")
@@ -376,7 +378,7 @@ def test_sessions_read_one_shard_each_at_a_common_snapshot(server: SqlServer, co
             with pytest.raises(psycopg.errors.FeatureNotSupported):
                 reader.execute("SELECT count(*) FROM spread")
     assert min(map(len, parts)) > 5_000, "each part has several pages"
-    assert sorted(id for part in parts for id in part) == [id for id in range(1, 18_001) if id != 7]
+    assert sorted(id for part in parts for id in part) == [id for id in range(1, 36_001) if id != 7]
     connection.execute("SET txstore.shard = 's1'")
     with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
         connection.execute("DELETE FROM spread")

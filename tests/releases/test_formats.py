@@ -20,7 +20,7 @@ from nodes.version import VERSION
 from nodes.wire.frames import MAX_HANDSHAKE_BYTES
 from nodes.wire.vocabulary import can_answer, fields_of
 from tests.releases import PREVIOUS, formats, unpack_previous
-from tests.tidy import ROOT
+from tests.support.tidy import ROOT
 from txstore.config.home import Home, HomeError
 
 # The upgrade writes its record once all nodes run this version. Everything else needs `is_upgraded`. Only a Change sets

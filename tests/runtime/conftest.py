@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.runtime.scene import WAIT_S, Scene
+from tests.runtime.scene import Scene
+from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
@@ -20,7 +21,7 @@ def play(request: pytest.FixtureRequest) -> Scene:
         unseen: list[dict[str, Any]] = []
         with asyncio.Runner(loop_factory=request.param) as runner:
             runner.get_loop().set_exception_handler(lambda _, context: unseen.append(context))
-            runner.run(asyncio.wait_for(scene(), 2 * WAIT_S))
+            runner.run(asyncio.wait_for(scene(), 2 * TIMEOUT_S))
         assert unseen == []
 
     return run

@@ -19,8 +19,8 @@ from nodes.network.transport import Connection, Limits, Transport
 from nodes.wire.codec import Codec
 from nodes.wire.frames import FORMAT, LENGTH_BYTES, Splitter, encode_frame
 from nodes.wire.handshake import CLIENT, NODE, OPERATOR, Handshake, Hello, decode_last_words
+from tests.support.waiting import TIMEOUT_S
 
-WAIT_S = 30
 CLUSTER = b"cluster 1"
 SECRETS = {NODE: b"sesame, node", CLIENT: b"open sesame", OPERATOR: b"sesame, at once"}
 SECRET = SECRETS[CLIENT]
@@ -85,7 +85,7 @@ class Node:
                 self.changed.clear()
                 await self.changed.wait()
 
-        await asyncio.wait_for(wait(), WAIT_S)
+        await asyncio.wait_for(wait(), TIMEOUT_S)
 
     def of_bodies(self, peer: int) -> list[Any]:
         return [message for sender, batch in self.received if sender == peer for message in batch]
@@ -166,9 +166,9 @@ async def ask(node: Node, request: str) -> str:
     """Sends a request with the blocking client in a thread, and returns the answer."""
 
     def ask() -> str:
-        client = run(ClientConnection.open(Threads(), ("127.0.0.1", node.transport.port), SECRET, WAIT_S))
-        run(client.send(requests.encode(request), WAIT_S))
-        answer = run(client.receive(WAIT_S)).decode()
+        client = run(ClientConnection.open(Threads(), ("127.0.0.1", node.transport.port), SECRET, TIMEOUT_S))
+        run(client.send(requests.encode(request), TIMEOUT_S))
+        answer = run(client.receive(TIMEOUT_S)).decode()
         client.close()
         return answer
 
@@ -177,7 +177,7 @@ async def ask(node: Node, request: str) -> str:
 
 async def must_be_closed(reader: asyncio.StreamReader) -> None:
     with contextlib.suppress(ConnectionError):
-        while await asyncio.wait_for(reader.read(1 << 16), WAIT_S):
+        while await asyncio.wait_for(reader.read(1 << 16), TIMEOUT_S):
             pass
 
 

@@ -14,15 +14,8 @@ from nodes.client.aio.streams import Loop
 from nodes.client.connection import Connection, Ended, Unreachable
 from nodes.client.threads import Threads, run
 from nodes.errors import AuthenticationFailed
-from tests.runtime.scene import (
-    SECRET,
-    WAIT_S,
-    Node,
-    Scene,
-    free_ports,
-    requests,
-    running,
-)
+from tests.runtime.scene import SECRET, Node, Scene, free_ports, requests, running
+from tests.support.waiting import TIMEOUT_S
 
 
 class Form:
@@ -35,13 +28,13 @@ class Form:
     async def do(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return await asyncio.to_thread(run, coroutine) if self.does_block else await coroutine
 
-    async def open(self, port: int, secret: bytes = SECRET, seconds: float = WAIT_S) -> Connection:
+    async def open(self, port: int, secret: bytes = SECRET, seconds: float = TIMEOUT_S) -> Connection:
         opened: Connection = await self.do(Connection.open(self.surroundings, ("127.0.0.1", port), secret, seconds))
         return opened
 
     async def echo(self, client: Connection, words: str) -> None:
-        await self.do(client.send(requests.encode(words), WAIT_S))
-        assert await self.do(client.receive(WAIT_S)) == words.encode()
+        await self.do(client.send(requests.encode(words), TIMEOUT_S))
+        assert await self.do(client.receive(TIMEOUT_S)) == words.encode()
 
 
 @pytest.fixture(params=["blocking", "awaited"])
@@ -51,7 +44,7 @@ def form(request: pytest.FixtureRequest) -> Callable[[], Form]:
 
 async def until_not_idle(client: Connection) -> None:
     """Waits until the other side's action has reached the client."""
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while client.is_idle():
             await asyncio.sleep(0)
 
@@ -73,9 +66,9 @@ def test_connection_errors_say_what_went_wrong(play: Scene, form: Callable[[], F
             await by.echo(client, "echo later")
             n1.asked[0][0].close()
             with pytest.raises(Ended, match="closed by the other end"):
-                await by.do(client.receive(WAIT_S))
+                await by.do(client.receive(TIMEOUT_S))
             with pytest.raises(ConnectionError):
-                await by.do(client.send(b"more", WAIT_S))
+                await by.do(client.send(b"more", TIMEOUT_S))
         with pytest.raises(Unreachable, match="cannot be reached"):
             await by.open(port)
 
@@ -91,7 +84,7 @@ def test_a_reset_or_a_partial_message_is_not_a_clean_end(play: Scene, form: Call
             assert client.is_idle()
             await by.echo(client, "echo later")
             if is_reset:
-                await by.do(client._socket.send(b"\0", WAIT_S))  # unread at the close, so that the kernel resets
+                await by.do(client._socket.send(b"\0", TIMEOUT_S))  # unread at the close, so that the kernel resets
                 linger = struct.pack("ii", 1, 0)
                 transport_of(n1).get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                 transport_of(n1).abort()
@@ -99,7 +92,7 @@ def test_a_reset_or_a_partial_message_is_not_a_clean_end(play: Scene, form: Call
                 transport_of(n1).write(b"\0\0\0\x09half")
                 transport_of(n1).close()
             with pytest.raises(ConnectionError) as caught:
-                await by.do(client.receive(WAIT_S))
+                await by.do(client.receive(TIMEOUT_S))
             assert not isinstance(caught.value, Ended)
             assert not client.is_idle()
 

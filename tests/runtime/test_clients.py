@@ -21,7 +21,7 @@ from nodes.runtime.load import Load
 from nodes.runtime.messages import answers
 from nodes.wire.credentials import CLIENT, OPERATOR
 from nodes.wire.protocol import AskStatus, Call, Done, Failed, Named, Within
-from tests.client.test_statements import nested
+from tests.support.samples import nested
 
 SECRETS = {CLIENT: b"the secret of clients", OPERATOR: b"the secret of operators"}
 REPLY = Reply("t1", "committed", 7, 1, ["s1"], [])

@@ -21,12 +21,18 @@ from nodes.errors import StoreError
 from nodes.helpers import backend, debts, pool
 from nodes.helpers import helper as helper_module
 from nodes.helpers.pool import Helpers
-from nodes.helpers.priority import LOWEST, SESSION_NICENESS, Watched
+from nodes.helpers.priority import KEEP_PRIORITY, LOWEST, SESSION_NICENESS, Watched
 from nodes.helpers.tasks import Answer, Connected, MergeRows, Ready, Task, Upkeep, replies
 from nodes.wire.frames import encode_frame
+from tests.support.waiting import TIMEOUT_S, eventually_async
 
 TASK = Task("", MergeRows([], {}))
 SCAN = Task("", ReadRows([], 0))
+
+
+@pytest.fixture(autouse=True)
+def usual_priorities(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(KEEP_PRIORITY)
 
 
 class SlowNursery:
@@ -37,19 +43,13 @@ class SlowNursery:
 
     def fork_helper(self) -> socket.socket:
         ours, theirs = socket.socketpair()
-        theirs.settimeout(10.0)
+        theirs.settimeout(TIMEOUT_S)
         self.born.append(theirs)
         return ours
 
 
 def say(helper: socket.socket, words: Any) -> None:
     helper.sendall(encode_frame(replies.encode(words)))
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(30.0):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def test_a_task_that_times_out_before_a_helper_is_ready_never_starts() -> None:
@@ -60,7 +60,7 @@ def test_a_task_that_times_out_before_a_helper_is_ready_never_starts() -> None:
         helpers = Helpers(nursery, asyncio.get_running_loop())  # type: ignore[arg-type]
         ended: list[StoreError | None] = []
         helpers.ask(TASK, msgspec.Raw, 1, 0.05, lambda found, error: ended.append(error))
-        await until(lambda: ended)
+        await eventually_async(lambda: ended)
         assert ended[0] is not None
         assert ended[0].info.outcome == "did_not_happen"
         (helper,) = nursery.born
@@ -69,10 +69,10 @@ def test_a_task_that_times_out_before_a_helper_is_ready_never_starts() -> None:
             helper.recv(1)  # the helper got no task, and its socket is still open
 
         found: list[Any] = []
-        helpers.ask(TASK, msgspec.Raw, 1, 30.0, lambda answer, error: found.append(answer))
+        helpers.ask(TASK, msgspec.Raw, 1, TIMEOUT_S, lambda answer, error: found.append(answer))
         say(helper, Ready(os.getpid()))
         say(helper, Answer())
-        await until(lambda: found)
+        await eventually_async(lambda: found)
         assert len(nursery.born) == 1, "the slow helper should serve the next task"
 
     asyncio.run(scene())
@@ -83,13 +83,13 @@ def test_a_helper_that_ends_before_it_is_ready_is_replaced() -> None:
         nursery = SlowNursery()
         helpers = Helpers(nursery, asyncio.get_running_loop())  # type: ignore[arg-type]
         found: list[Any] = []
-        helpers.ask(TASK, msgspec.Raw, 1, 30.0, lambda answer, error: found.append(answer))
-        await until(lambda: nursery.born)
+        helpers.ask(TASK, msgspec.Raw, 1, TIMEOUT_S, lambda answer, error: found.append(answer))
+        await eventually_async(lambda: nursery.born)
         nursery.born[0].close()
-        await until(lambda: len(nursery.born) == 2)
+        await eventually_async(lambda: len(nursery.born) == 2)
         say(nursery.born[1], Ready(os.getpid()))
         say(nursery.born[1], Answer())
-        await until(lambda: found)
+        await eventually_async(lambda: found)
 
     asyncio.run(scene())
 
@@ -104,12 +104,12 @@ class Scene:
         self.answered: list[int] = []
 
     def ask(self, user: int) -> Callable[[], None]:
-        return self.helpers.ask(TASK, msgspec.Raw, user, 30.0, lambda found, error: self.answered.append(user))
+        return self.helpers.ask(TASK, msgspec.Raw, user, TIMEOUT_S, lambda found, error: self.answered.append(user))
 
     async def new_helper(self, *command: str) -> socket.socket:
-        await until(lambda: len(self.nursery.born) > len(self.processes))
+        await eventually_async(lambda: len(self.nursery.born) > len(self.processes))
         helper = self.nursery.born[len(self.processes)]
-        self.processes.append(subprocess.Popen(command or ["sleep", "60"]))
+        self.processes.append(subprocess.Popen(command or ["sleep", "600"]))
         say(helper, Ready(self.processes[-1].pid))
         return helper
 
@@ -123,7 +123,7 @@ class Scene:
 
 
 async def gets_task(helper: socket.socket) -> None:
-    await until(lambda: select.select([helper], [], [], 0)[0])
+    await eventually_async(lambda: select.select([helper], [], [], 0)[0])
     assert helper.recv(1 << 16)
 
 
@@ -134,10 +134,10 @@ def test_a_long_task_lowers_its_helper_which_then_serves_only_heavy_users(monkey
         with closing(Scene()) as scene:
             scene.ask(user=1)
             await gets_task(low := await scene.new_helper("sha256sum", "/dev/zero"))
-            await until(lambda: scene.is_lowered(0))
+            await eventually_async(lambda: scene.is_lowered(0))
             await asyncio.sleep(pool.LONG_S)
             say(low, Answer())
-            await until(lambda: scene.answered == [1])
+            await eventually_async(lambda: scene.answered == [1])
 
             scene.ask(user=2)
             await gets_task(await scene.new_helper())
@@ -159,21 +159,21 @@ def test_long_tasks_wait_for_each_other_and_short_ones_pass_them(monkeypatch: py
         with closing(Scene()) as scene:
             scene.ask(user=1)
             await gets_task(low := await scene.new_helper("sha256sum", "/dev/zero"))
-            await until(lambda: os.sched_getscheduler(scene.processes[0].pid) == os.SCHED_IDLE)
+            await eventually_async(lambda: os.sched_getscheduler(scene.processes[0].pid) == os.SCHED_IDLE)
             scene.ask(user=2)
             await gets_task(await scene.new_helper("sha256sum", "/dev/zero"))
-            await until(lambda: scene.processes[1].poll() == -signal.SIGKILL)
+            await eventually_async(lambda: scene.processes[1].poll() == -signal.SIGKILL)
             await asyncio.sleep(2 * debts.EVERY_S)
 
             scene.ask(user=2)
             await gets_task(short := await scene.new_helper())
             say(short, Answer())
-            await until(lambda: scene.answered == [2])
+            await eventually_async(lambda: scene.answered == [2])
             assert scene.helpers.count_waiting() == 1
             say(low, Answer())
             await gets_task(low)
             say(low, Answer())
-            await until(lambda: scene.answered == [2, 1, 2])
+            await eventually_async(lambda: scene.answered == [2, 1, 2])
 
     asyncio.run(play())
 
@@ -208,7 +208,7 @@ def test_an_abandoned_task_costs_its_helper_only_if_it_runs_on(ends_in_time: boo
             cancel()
             if ends_in_time:
                 say(helper, Answer())
-            await until(lambda: not scene.helpers.count_busy())
+            await eventually_async(lambda: not scene.helpers.count_busy())
             await asyncio.sleep(2 * pool.GRACE_S)
             if ends_in_time:
                 assert scene.processes[0].poll() is None
@@ -223,20 +223,20 @@ def test_a_users_scans_do_not_hold_up_that_users_other_tasks() -> None:
     async def play() -> None:
         with closing(Scene()) as scene:
             for _ in range(5):
-                scene.helpers.ask(SCAN, msgspec.Raw, 1, 30.0, lambda found, error: None)
+                scene.helpers.ask(SCAN, msgspec.Raw, 1, TIMEOUT_S, lambda found, error: None)
             for _ in range(pool.OF_ONE_LANE):
                 await gets_task(await scene.new_helper())
             scene.ask(user=1)
             await gets_task(helper := await scene.new_helper())
             say(helper, Answer())
-            await until(lambda: scene.answered == [1])
+            await eventually_async(lambda: scene.answered == [1])
             assert scene.helpers.count_waiting() == 5 - pool.OF_ONE_LANE
 
     asyncio.run(play())
 
 
 def test_the_upkeep_of_the_mirror_does_not_make_a_task_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(helper_module, "UPKEEP_S", 30.0)
+    monkeypatch.setattr(helper_module, "UPKEEP_S", TIMEOUT_S)
 
     async def play() -> None:
         with closing(Scene()) as scene:
@@ -246,10 +246,10 @@ def test_the_upkeep_of_the_mirror_does_not_make_a_task_long(monkeypatch: pytest.
             os.waitpid(scene.processes[0].pid, os.WUNTRACED)
             await asyncio.sleep(pool.WATCH_S)
             scene.processes[0].send_signal(signal.SIGCONT)
-            await until(lambda: Watched(scene.processes[0].pid).count_cpu_s() > 2 * pool.LONG_S)
+            await eventually_async(lambda: Watched(scene.processes[0].pid).count_cpu_s() > 2 * pool.LONG_S)
             assert not scene.is_lowered(0)
             say(helper, Upkeep(begins=False))
-            await until(lambda: scene.is_lowered(0))
+            await eventually_async(lambda: scene.is_lowered(0))
 
     asyncio.run(play())
 
@@ -262,14 +262,14 @@ def test_a_statement_that_sleeps_is_long_and_one_that_cannot_run_is_not(monkeypa
         with closing(Scene()) as scene:
             scene.ask(user=1)
             await gets_task(helper := await scene.new_helper())
-            scene.processes.append(session := subprocess.Popen(["sleep", "60"]))
+            scene.processes.append(session := subprocess.Popen(["sleep", "600"]))
             session.send_signal(signal.SIGSTOP)
             os.waitpid(session.pid, os.WUNTRACED)
             say(helper, Connected(session.pid))
             await asyncio.sleep(3 * pool.ASLEEP_S)
             assert not scene.is_lowered(0)
             session.send_signal(signal.SIGCONT)
-            await until(lambda: scene.is_lowered(0))
+            await eventually_async(lambda: scene.is_lowered(0))
 
     asyncio.run(play())
 
@@ -285,10 +285,10 @@ def test_a_helper_that_waits_after_its_session_has_ended_is_long(monkeypatch: py
             with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as session:
                 say(helper, Connected(session.pid))
                 say(helper, Answer())
-                await until(lambda: len(scene.answered) == 1)
+                await eventually_async(lambda: len(scene.answered) == 1)
             scene.ask(user=1)
             await gets_task(helper)
-            await until(lambda: scene.is_lowered(0))
+            await eventually_async(lambda: scene.is_lowered(0))
 
     asyncio.run(play())
 
@@ -303,11 +303,11 @@ def test_in_a_crowd_a_warm_helper_is_kept_for_modest_users(monkeypatch: pytest.M
             say(warm, Connected(session.pid))
             for count in range(1, debts.MODEST_TASKS + 1):
                 say(warm, Answer())
-                await until(lambda count=count: len(scene.answered) == count)
+                await eventually_async(lambda count=count: len(scene.answered) == count)
                 scene.ask(user=1)
                 await gets_task(warm)
             say(warm, Answer())
-            await until(lambda: not scene.helpers.count_busy())
+            await eventually_async(lambda: not scene.helpers.count_busy())
 
             scene.ask(user=2)
             await gets_task(await scene.new_helper())
@@ -325,7 +325,7 @@ def test_the_new_tasks_of_a_crowd_take_turns_at_the_normal_priority(monkeypatch:
         with closing(Scene()) as scene:
             for user in range(1, pool.CROWD + 2):
                 scene.ask(user)
-            await gets_task(first := await scene.new_helper("sh", "-c", "kill -STOP $$; exec sleep 60"))
+            await gets_task(first := await scene.new_helper("sh", "-c", "kill -STOP $$; exec sleep 600"))
             await asyncio.sleep(4 * pool.WATCH_S)
             assert (scene.helpers.count_busy(), len(scene.nursery.born)) == (1, 1)
             say(first, Answer())
@@ -346,6 +346,16 @@ def test_lowering_a_process_leaves_the_session_of_others_alone(monkeypatch: pyte
     assert written == [f"/proc/{process.pid}/autogroup {niceness}" for niceness in (SESSION_NICENESS, LOWEST)]
 
 
+def test_an_operator_can_let_long_tasks_keep_their_priority(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(KEEP_PRIORITY, "1")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        watched = Watched(process.pid)
+        watched.lower()
+        watched.starve()
+        assert os.getpriority(os.PRIO_PROCESS, process.pid) == os.getpriority(os.PRIO_PROCESS, 0)
+        assert os.sched_getscheduler(process.pid) != os.SCHED_IDLE
+
+
 def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """Killing it makes PostgreSQL start again, which delays every user. A starved session would end by itself."""
     monkeypatch.setattr(backend, "MOST_S", backend.LOOK_S)
@@ -360,6 +370,6 @@ def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pyt
             await asyncio.sleep(4 * backend.LOOK_S)
             assert session.poll() is None
             session.send_signal(signal.SIGSTOP)
-            await until(lambda: session.poll() == -signal.SIGKILL)
+            await eventually_async(lambda: session.poll() == -signal.SIGKILL)
 
     asyncio.run(play())

@@ -21,7 +21,7 @@ from nodes.runtime.messages import (
     NodeTraceIs,
     NodeTransactionsAre,
 )
-from tests.runtime.test_transaction_lists import transaction
+from tests.support.samples import transaction
 
 TXN = transaction(1)
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.errors import BadRequest
 from nodes.reports import transactions
 from nodes.requests import (
@@ -21,11 +20,7 @@ from nodes.requests import (
     Transaction,
 )
 from nodes.runtime.messages import NodeTraceIs, NodeTransactionsAre
-
-
-def transaction(counter: int, begun_us: int = 0, took_us: int = 0, node: int = 1, time: int = 5) -> Transaction:
-    txn = ids.mint(time, node, 1, counter, "c1", b"abc")
-    return Transaction(ids.to_text(txn), node, COMMITTED, begun_us, begun_us + took_us)
+from tests.support.samples import transaction
 
 
 def answer(*found: Transaction, since_us: int = 1) -> NodeTransactionsAre:

@@ -15,7 +15,6 @@ from tests.runtime.scene import (
     IMPATIENT,
     SECRET,
     SECRETS,
-    WAIT_S,
     Node,
     Scene,
     enter,
@@ -28,6 +27,7 @@ from tests.runtime.scene import (
     running,
     stranger,
 )
+from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_a_peer_that_accepts_and_says_nothing_is_dialled_again(play: Scene) -> N
         n1 = Node(1, ports, {"limits": IMPATIENT})
         await n1.transport.start()
         for _ in range(3):
-            await asyncio.wait_for(dialled.acquire(), WAIT_S)
+            await asyncio.wait_for(dialled.acquire(), TIMEOUT_S)
         assert (n1.up, n1.lost) == ([], [])
         await n1.transport.stop()
         mute.close()

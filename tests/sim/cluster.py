@@ -29,7 +29,6 @@ from nodes.replicas.router import place
 from nodes.runtime.messages import NODE_CODE, Boundaries, encode_record, peers
 from nodes.runtime.node import DISK_TICKS
 from nodes.storage.reserve import LOW_BYTES
-from tests import mirror
 from tests.sim.coverage import count
 from tests.sim.disk import Died, SimDisk
 from tests.sim.draws import draw_constants, draw_timing
@@ -39,6 +38,7 @@ from tests.sim.stores import SimStores
 from tests.sim.timeline import MS, SECOND, Timeline
 from tests.sim.truth import Violation, demand
 from tests.sim.world import Clock, SimWorld
+from tests.support import mirror
 
 if TYPE_CHECKING:
     from tests.sim.record import Recorder

@@ -12,20 +12,20 @@ from tests.sim import phrases
 from tests.sim.chart import LAST, WIDTH, chart
 from tests.sim.record import Recorder, Step
 from tests.sim.report import Report
-from tests.sim.shrink import BUDGET_S, shrink
+from tests.sim.shrink import MAX_RUNS, shrink
 from tests.sim.simulation import simulate
 
 BEHIND = 20  # steps shown after the last one that the violation names
 _REQUEST = re.compile(r"operation (\d+)")
 
 
-def explain(report: Report, budget_s: float = BUDGET_S) -> str:
-    """Replays a failing run and returns the explanation. The run is shrunk first unless `budget_s` is 0."""
+def explain(report: Report, max_runs: int = MAX_RUNS) -> str:
+    """Replays a failing run and returns the explanation. The run is shrunk first unless `max_runs` is 0."""
     lines = [f"FAILED {report.violation}", f"  replay: {report.command}"]
-    small, runs = shrink(report, budget_s) if budget_s else (report, 0)
+    small, runs = shrink(report, max_runs) if max_runs else (report, 0)
     recorder = Recorder()
     small = simulate(small.seed, small.asked, small.without, recorder)
-    if budget_s:
+    if max_runs:
         sizes = f"{len(report.events)} events to {len(small.events)}"
         lines += [f"  shrunk: {sizes} in {runs} runs, profile {small.profile}", f"  replay: {small.command}"]
     if small.without:

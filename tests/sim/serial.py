@@ -16,8 +16,8 @@ from nodes.sql.bound import Bound
 from nodes.sql.schema import Fragment, Image, ShardRows
 from nodes.storage.merge import merge
 from nodes.storage.sqlite import SqliteEngine
-from tests.mirror import Schema
 from tests.sim.stores import stopped_clock
+from tests.support.mirror import Schema
 
 Told = tuple[Any, ...]
 """A comparable answer: ("rows", …) with each statement's result, or ("error", sqlstate, statement)."""

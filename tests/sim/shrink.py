@@ -10,25 +10,24 @@ minimal. See Zeller and Hildebrandt, Simplifying and Isolating Failure-Inducing 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from tests.sim.report import Report
 from tests.sim.schedule import Number
 from tests.sim.simulation import simulate
 
-BUDGET_S = 60.0  # CPU time
+MAX_RUNS = 60  # these take about a minute
 
 
 class Shrinker:
     """`report` is the smallest failing run so far, and `runs` counts the tries."""
 
-    def __init__(self, report: Report, budget_s: float, run: Callable[..., Report] = simulate) -> None:
+    def __init__(self, report: Report, max_runs: int, run: Callable[..., Report] = simulate) -> None:
         assert report.invariant, "only a failing run is shrunk"
         self.report = report
         self.runs = 0
         self._run = run
-        self._ends = time.process_time() + budget_s
+        self._max_runs = max_runs
 
     def shrink(self) -> Report:
         size = -1
@@ -56,7 +55,7 @@ class Shrinker:
         """Makes one pass in chunks of `size`, and returns whether it removed any."""
         begin, any_left_out = 0, False
         while chunk := which()[begin : begin + size]:
-            if time.process_time() > self._ends:
+            if self.runs >= self._max_runs:
                 return False
             if self._try(chunk):
                 any_left_out = True
@@ -75,7 +74,7 @@ class Shrinker:
         return True
 
 
-def shrink(report: Report, budget_s: float = BUDGET_S) -> tuple[Report, int]:
+def shrink(report: Report, max_runs: int = MAX_RUNS) -> tuple[Report, int]:
     """Returns the report of the smallest failing run found, and the number of tries."""
-    shrinker = Shrinker(report, budget_s)
+    shrinker = Shrinker(report, max_runs)
     return shrinker.shrink(), shrinker.runs

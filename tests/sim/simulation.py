@@ -36,11 +36,12 @@ from tests.sim.stale import StaleReads
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import Truth, Violation, demand
 from tests.sim.watch import Watch
+from tests.support.waiting import TIMEOUT_S
 
 PROGRESS_WITHIN = 30  # virtual seconds after the faults
 MAX_ACTIVE, MAX_LOCKS = participant.MAX_ACTIVE, evaluated.MAX_LOCKS
 READERS = 3
-CPU_SECONDS = 40  # a run normally takes about one second
+CPU_SECONDS = TIMEOUT_S  # this only ends endless loops, because a run normally takes a few seconds
 
 
 class Simulation:

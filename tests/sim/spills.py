@@ -1,6 +1,6 @@
 """Makes ordinary interactive transactions spill (nodes/core/txn/spilling.py), in a third of the seeds from 1,002 on.
 
-Lower seeds keep the real limits, because the hunts for other planted bugs depend on their histories.
+Lower seeds keep the real limits, because the searches for other mutants depend on their histories.
 """
 
 from __future__ import annotations

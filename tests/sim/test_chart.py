@@ -7,6 +7,8 @@ import subprocess
 import sys
 from textwrap import dedent
 
+import pytest
+
 from nodes import ids
 from nodes.core.entry import Entry
 from nodes.core.membership import Members, encode_members
@@ -66,6 +68,7 @@ def test_the_chart_of_a_late_violation_ends_near_the_request_that_it_names() -> 
     assert cut_at(steps, "somebody is behind") == steps
 
 
+@pytest.mark.long
 def test_a_recorded_run_shows_all_key_events_and_equals_an_unrecorded_run() -> None:
     recorder = Recorder()
     report = simulate(7, "crash", recorder=recorder)
@@ -83,6 +86,7 @@ def test_a_recorded_run_shows_all_key_events_and_equals_an_unrecorded_run() -> N
     assert simulate(7, "crash").trace == report.trace
 
 
+@pytest.mark.long
 def test_any_run_is_traced_by_one_command() -> None:
     command = [sys.executable, "-m", "tests.sim", "--seed", "8", "--profile", "calm", "--trace"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

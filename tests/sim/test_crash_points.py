@@ -8,7 +8,6 @@ cluster must settle and the history must be sound.
 from __future__ import annotations
 
 import itertools
-import multiprocessing
 from collections.abc import Callable
 from typing import Any
 
@@ -241,6 +240,9 @@ def played(scenario: Scenario, wanted: int, fail: Failure) -> str:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
+    "is_sample", [pytest.param(True, id="sample"), pytest.param(False, id="all", marks=pytest.mark.long)]
+)
+@pytest.mark.parametrize(
     ("scenario", "failures", "fewest"),
     [
         (transfer, [actor_dies], 40),
@@ -249,12 +251,16 @@ def played(scenario: Scenario, wanted: int, fail: Failure) -> str:
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_the_cluster_survives_a_failure_at_each_step(scenario: Scenario, failures: list[Failure], fewest: int) -> None:
+def test_the_cluster_survives_a_failure_at_each_step(
+    scenario: Scenario, failures: list[Failure], fewest: int, is_sample: bool
+) -> None:
     with coverage.counting():
         steps = scenario(0, actor_dies)
     print(f"{steps} steps, {len(failures)} kinds of failure at each")
     assert steps >= fewest, "the scenario has too few steps"
-    plays = [(scenario, wanted, fail) for wanted, fail in itertools.product(range(1, steps + 1), failures)]
-    with multiprocessing.get_context("spawn").Pool(2) as pool:
-        failed = [each for each in pool.starmap(played, plays, chunksize=4) if each]
+    if is_sample:
+        plays = list(zip((steps // 4, steps // 2, 3 * steps // 4), itertools.cycle(failures)))
+    else:
+        plays = list(itertools.product(range(1, steps + 1), failures))
+    failed = [failure for wanted, fail in plays if (failure := played(scenario, wanted, fail))]
     assert failed == []

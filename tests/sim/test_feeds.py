@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import random
 from typing import Any
 
 import msgspec
@@ -20,22 +19,22 @@ from nodes.requests import Reply, Request, Statement
 from nodes.sql import feed
 from nodes.storage import sqlite_feed
 from nodes.wire.protocol import AskChanges
-from tests.feeds import Replay
 from tests.sim.actors import TIMEOUT_MS, Life, Stage
 from tests.sim.operations import as_received
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS
 from tests.sim.truth import Violation
+from tests.support.feeds import Replay
 
 ITEMS = "CREATE TABLE items (id BIGINT PRIMARY KEY, n BIGINT NOT NULL)"
 KEYS, WAIT_MS = 12, 700
+PROFILES = ("calm", "pause", "crash", "partition", "network")
 
 
 class Run(Stage):
     """`snapshots` maps timestamps to rows. `delays` has the times from an acknowledgement to its first delivery."""
 
-    def __init__(self, profile: str) -> None:
-        print("seed", seed := random.getrandbits(31))
+    def __init__(self, seed: int, profile: str) -> None:
         super().__init__(Simulation(seed, profile, constants=Constants()))
         self.replays = [Replay("id"), Replay("id")]
         self.snapshots: dict[int, dict[Any, Any]] = {}
@@ -105,15 +104,24 @@ def _spill_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spilling, "SPILL_ROWS", 1)
 
 
-@pytest.mark.parametrize("profile", ["calm", "pause", "crash", "partition", "network"])
+@pytest.mark.parametrize(
+    "profile", [each if each == "crash" else pytest.param(each, marks=pytest.mark.long) for each in PROFILES]
+)
 def test_no_change_is_missing_or_out_of_order(profile: str) -> None:
     changes = split = 0
-    for _ in range(20):
-        (run := Run(profile)).check()
+    for seed in range(20):
+        (run := Run(seed, profile)).check()
         changes, split = changes + min(len(each.changes) for each in run.replays), split + run.split
         if changes >= 100 and split >= 5:
             return
     pytest.fail(f"it has seen only {changes} changes, and {split} pages that end within a transaction")
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("profile", PROFILES)
+def test_the_feed_matches_the_snapshots_with_any_seed(seed: int, profile: str) -> None:
+    Run(seed, profile).check()
 
 
 def is_prompt(run: Run) -> bool:
@@ -121,12 +129,12 @@ def is_prompt(run: Run) -> bool:
 
 
 def test_a_waiting_consumer_is_woken(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert any(is_prompt(Run("calm")) for _ in range(10))
+    assert any(is_prompt(Run(seed, "calm")) for seed in range(10))
     monkeypatch.setattr(Watches, "add", lambda *_: None)
-    assert not all(is_prompt(Run("calm")) for _ in range(10))
+    assert not all(is_prompt(Run(seed, "calm")) for seed in range(10))
 
 
-PLANTED = {
+MUTANTS = {
     "it does not wait for commits in flight": (
         feed,
         "Lock",
@@ -136,8 +144,9 @@ PLANTED = {
 }
 
 
-@pytest.mark.parametrize("bug", PLANTED)
-def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(*PLANTED[bug])
+@pytest.mark.long
+@pytest.mark.parametrize("bug", MUTANTS)
+def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*MUTANTS[bug])
     with pytest.raises((AssertionError, Violation)):  # the simulator also repeats each read, and may notice first
-        [Run("network").check() for _ in range(40)]
+        [Run(seed, "network").check() for seed in range(40)]

@@ -89,9 +89,10 @@ class Scene:
                 each.founder.tick(self.now)
 
 
-@pytest.mark.parametrize("seed", range(300))
-def test_a_cluster_is_founded_once_despite_losses_and_crashes(seed: int) -> None:
-    scene = Scene(seed)
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(300))
+def test_a_cluster_is_founded_once_despite_losses_and_crashes(seed: int, offset: int) -> None:
+    scene = Scene(seed + offset)
     for _ in range(300):
         scene.step(may_crash=True)
     for _ in range(1_500):

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
-from typing import Any
 
 import pytest
 
 from nodes import ids
 from nodes.constants import Constants
 from nodes.errors import ConstraintViolation, Unavailable
-from nodes.replicas.driver import Driver
 from nodes.requests import Reply
 from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.opened import begun
 from tests.sim.operations import Operation, Steps, shard_of
+from tests.sim.scripting import staged, told, until
 from tests.sim.shop.traffic import SEEDS
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
@@ -31,19 +30,6 @@ def simulation() -> Iterator[Simulation]:
         simulation.shop.set_up()
         simulation.cluster.run(SECOND)
         yield simulation
-
-
-def until(simulation: Simulation, holds: Callable[[], Any]) -> None:
-    for _ in range(20_000):
-        if holds():
-            return
-        simulation.cluster.run(MS)
-    raise AssertionError("it has not happened within 20 s")
-
-
-def told(simulation: Simulation, operation: Operation) -> Any:
-    until(simulation, lambda: operation.told)
-    return operation.told
 
 
 def depose(simulation: Simulation, shard: str) -> tuple[int, int]:
@@ -92,11 +78,6 @@ def test_a_deposed_leader_does_not_fail_a_schema_change_with_a_row_that_is_gone(
     assert isinstance(told(simulation, simulation.submit([("remove", ["stock", id])], new)), Reply)
     change: Steps = [("schema", ["ALTER TABLE stock ADD CHECK (kind >= 0)"])]
     assert not isinstance(told(simulation, simulation.submit(change, old, timeout_ms=100)), ConstraintViolation)
-
-
-def staged(driver: Driver) -> list[str]:
-    engine: Any = driver.groups[ids.group_code("s0")].store
-    return [entry.name for entry in engine.tables() if entry.builder]
 
 
 def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulation) -> None:

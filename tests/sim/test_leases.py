@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from nodes.client.locks import table
@@ -17,6 +15,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
 
 CONTENDERS, TTL_S = 3, 0.4
+PROFILES = ("calm", "pause", "clocks", "crash", "partition")
 WRITES = "CREATE TABLE writes (id BIGINT PRIMARY KEY)"
 
 
@@ -60,18 +59,19 @@ class Contest(Stage):
             yield Request(table.release(lease, 0), TIMEOUT_MS)
 
 
-def contest(profile: str) -> Contest:
-    print("seed", seed := random.getrandbits(31))
+def contest(seed: int, profile: str) -> Contest:
     found = Contest(seed, profile)
     found.play((table.CREATE, WRITES), [found.contend() for _ in range(CONTENDERS)])
     return found
 
 
-@pytest.mark.parametrize("profile", ["calm", "pause", "clocks", "crash", "partition"])
+@pytest.mark.parametrize(
+    "profile", [each if each == "pause" else pytest.param(each, marks=pytest.mark.long) for each in PROFILES]
+)
 def test_a_former_holder_never_commits(profile: str) -> None:
     grants = writes = refused = 0
-    for _ in range(20):
-        found = contest(profile)
+    for seed in range(20):
+        found = contest(seed, profile)
         assert found.stale_writes() == []
         grants, writes, refused = grants + len(found.grants), writes + len(found.writes), refused + found.refused
         if min(grants, writes, refused) >= 10:
@@ -79,13 +79,21 @@ def test_a_former_holder_never_commits(profile: str) -> None:
     pytest.fail(f"it has seen only {grants} grants, {writes} writes and {refused} refusals")
 
 
-PLANTED = {
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("profile", PROFILES)
+def test_no_write_is_stale_with_any_seed(seed: int, profile: str) -> None:
+    assert contest(seed, profile).stale_writes() == []
+
+
+MUTANTS = {
     "the fence is left out": ("_FENCE", "SELECT $1::text, $2::text, $3::text, $4::bigint"),
     "a grant ignores others": ("_AHEAD", table._AHEAD.replace("LIMIT 50", "LIMIT 0")),
 }
 
 
-@pytest.mark.parametrize("bug", PLANTED)
-def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, *PLANTED[bug])
-    assert any(contest("calm").stale_writes() for _ in range(10))
+@pytest.mark.long
+@pytest.mark.parametrize("bug", MUTANTS)
+def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, *MUTANTS[bug])
+    assert any(contest(seed, "calm").stale_writes() for seed in range(10))

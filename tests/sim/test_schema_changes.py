@@ -14,8 +14,8 @@ from nodes.requests import Reply
 from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.opened import begun
 from tests.sim.operations import Operation, Steps
+from tests.sim.scripting import staged, told, until
 from tests.sim.simulation import Simulation
-from tests.sim.test_gathered_faults import staged, told, until
 from tests.sim.timeline import MS, SECOND
 
 TABLES = (

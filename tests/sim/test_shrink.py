@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.sim.planted.hunt import PATCHES, SEARCH, copy_with
+from tests.sim.mutants import run_python, search
 from tests.sim.report import Report
 from tests.sim.schedule import Event, Number, numbers_of, numbers_text
 from tests.sim.shrink import Shrinker
 from tests.sim.simulation import simulate
+from tests.support.mutants import copy_with
 
 BUG = "key-not-asked-before-a-refusal"  # the first seeds find it
-CPU_SECONDS = 6
+RUNS = 8
 
 
 def test_event_numbers_survive_a_round_trip_through_text() -> None:
@@ -29,6 +27,7 @@ def test_event_numbers_survive_a_round_trip_through_text() -> None:
             numbers_of(wrong)
 
 
+@pytest.mark.long
 def test_leaving_events_out_does_not_change_the_others() -> None:
     whole = simulate(3, "crash")
     left_out = frozenset(event.number for event in whole.events if len(event.number) == 1 and event.number[0] % 3 == 0)
@@ -59,20 +58,21 @@ def test_shrinking_keeps_exactly_the_events_that_matter() -> None:
 
 
 def test_without_a_budget_nothing_is_tried() -> None:
-    shrinker = Shrinker(_pretended(1, "", frozenset()), -1, _pretended)
+    shrinker = Shrinker(_pretended(1, "", frozenset()), 0, _pretended)
     assert (len(shrinker.shrink().events), shrinker.runs) == (90, 0)
 
 
-@pytest.mark.timeout(600)
-def test_a_planted_bug_is_shrunk_and_the_printed_command_shows_it_again(tmp_path: Path) -> None:
-    code = copy_with(next(patch for patch in PATCHES if patch.stem == BUG), tmp_path)
+@pytest.mark.long
+def test_a_mutants_failure_is_shrunk_and_the_printed_command_shows_it_again(tmp_path: Path) -> None:
+    code = copy_with(BUG, tmp_path)
 
     def run(*command: str) -> str:
-        command = (sys.executable, "-B", *command)
-        return subprocess.run(command, cwd=code, capture_output=True, text=True, check=False).stdout
+        return run_python(code, *command).stdout
 
-    seed, invariant, _ = json.loads(run("-c", SEARCH, str(list(range(40)))))
-    told = run("-m", "tests.sim", "--seed", str(seed), "--shrink", str(CPU_SECONDS))
+    finding = search(BUG)
+    assert finding is not None
+    seed, invariant, _ = finding
+    told = run("-m", "tests.sim", "--seed", str(seed), "--shrink", str(RUNS))
     assert f"FAILED {invariant}" in told
     before, after = map(int, re.findall(r"shrunk: (\d+) events to (\d+) ", told)[0])
     assert after < before

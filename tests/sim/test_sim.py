@@ -1,23 +1,29 @@
-"""Runs fixed and fresh seeds like `make sim`, tries every profile, and checks determinism."""
+"""Runs the simulator with every profile and with many seeds, and checks that it is deterministic."""
 
 from __future__ import annotations
 
 import os
+import random
 import subprocess
 import sys
 
 import pytest
 
+from tests.sim import spills
 from tests.sim.failure import explain
 from tests.sim.faults import PROFILES
+from tests.sim.shop.traffic import BUSY
 from tests.sim.simulation import simulate
 
 SEEDS = 200
+RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
+KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY}
 
 
-@pytest.mark.timeout(1_200)
-def test_fixed_and_fresh_seeds_give_sound_histories_and_reach_every_branch() -> None:
-    """Prints the fresh seeds, the replay command of each failure, and the coverage table."""
+@pytest.mark.long
+@pytest.mark.timeout(3_600)
+def test_many_seeds_give_sound_histories_and_reach_every_branch() -> None:
+    """Prints the replay command of each failure and the coverage table."""
     command = [sys.executable, "-m", "tests.sim", "--seeds", str(SEEDS)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     print(done.stdout)
@@ -31,10 +37,28 @@ def test_transactions_commit_under_every_profile(profile: str) -> None:
     assert report.committed >= 8
 
 
-def test_a_seed_gives_an_identical_history_whatever_the_hash_seed_and_the_earlier_runs() -> None:
+def test_a_run_that_spills_is_sound() -> None:
+    report = simulate(spills.SEEDS[0])
+    assert not report.violation, explain(report)
+    assert any("spill" in branch for branch in +report.reached)
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize(("kind", "count"), [("plain", 20), ("spills", 3), ("shop", 2)])
+def test_any_seed_gives_a_sound_history(seed: int, kind: str, count: int) -> None:
+    """The seeds are consecutive, because their last digit chooses the profile."""
+    first = random.Random(seed).randrange(100_000_000)
+    for each in KINDS[kind][first : first + count]:
+        report = simulate(each)
+        assert not report.violation, explain(report)
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(len(RUNS), marks=pytest.mark.long)])
+def test_a_seed_gives_an_identical_history_whatever_the_hash_seed_and_the_earlier_runs(count: int) -> None:
     """Checks invariant 9 (docs/architecture/14-invariants.md) in processes that hash strings differently, and that
     leave other things in the mirror."""
-    runs = ((3, "mixed"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"), (1, "shop"))
+    runs = RUNS[:count]
     traces = set()
     for hash_seed, order in (("1", runs), ("2", runs[::-1])):
         program = f"from tests.sim.simulation import simulate; print(sorted(simulate(*run).trace for run in {order}))"

@@ -21,17 +21,25 @@ from psycopg.adapt import Loader
 from nodes.client import Cluster, Transaction
 from nodes.errors import StoreError
 from nodes.requests import Result
-from tests.e2e.cluster import served
-from tests.sql.reference import reference
+from tests.support.cluster import drop_everything, served
+from tests.support.reference import reference
+from tests.support.waiting import TIMEOUT_MS
 
-TIMEOUT_S = 60.0
 REFUSED = "0A000"
-# A node gives long tasks the lowest priority. Here the test waits for each, so they must not starve on a busy machine.
-NO_LONG_TASKS = (
-    "nodes.helpers.debts:HEAVY_S=60",
-    "nodes.helpers.pool:LONG_S=60",
-    "nodes.helpers.pool:CROWDED_LONG_S=60",
+# A node moves work from its event loop to a helper when a time budget ends. These constants force one or the other.
+_BUDGETS = (
+    "nodes.core.txn.evaluated:QUICK_MS",
+    "nodes.core.txn.reader:QUICK_MS",
+    "nodes.gateway.statements:PATIENCE_MS",
 )
+_SIZES = ("MOST_PARAMETERS", "MOST_COMPUTED", "MOST_BYTES")
+PATHS = {
+    "event loop": [f"{budget}={TIMEOUT_MS}" for budget in _BUDGETS],  # only large work goes to a helper
+    "helpers": [
+        "nodes.core.txn.evaluated:QUICK_FRAGMENTS=-1",
+        *(f"nodes.gateway.statements:{size}=-1" for size in _SIZES),
+    ],
+}
 
 _CONTROL = re.compile(r"(BEGIN|COMMIT|ROLLBACK)|(SAVEPOINT|ROLLBACK TO|RELEASE)(?: SAVEPOINT)? (\S+)")
 _TYPE_NAMES = {
@@ -40,10 +48,6 @@ _TYPE_NAMES = {
 }  # fmt: skip
 _TYPE = """SELECT format_type(e.oid, NULL), e.oid, e.oid <> t.oid FROM pg_type AS t, pg_type AS e WHERE t.oid = $1
     AND e.oid = pg_basetype(CASE WHEN t.typname ~ '^_' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END)"""
-_OWN_OBJECTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
-    CASE kind WHEN 'schema' THEN quote_ident(word) ELSE format('%I.%I', schema, word) END)
-    FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key') AND word <> 'txstore_tables'
-    ORDER BY kind = 'sequence'"""
 
 
 class Answer(NamedTuple):
@@ -165,8 +169,7 @@ class Store:
 
     def clear(self) -> None:
         self.execute("ROLLBACK")
-        if drops := [(sql, []) for (sql,) in self.execute(_OWN_OBJECTS).rows]:
-            self.client.execute_many(drops)
+        drop_everything(self.client)
 
 
 class Both(NamedTuple):
@@ -205,11 +208,11 @@ def gathered(sql: str) -> str:
 @contextmanager
 def store(constants: Sequence[str] = ()) -> Iterator[Store]:
     """Starts a node with `constants` as in node.py. Its directory stays if the block fails."""
-    wrapper = [sys.executable, "-m", "tests.sql.node", *NO_LONG_TASKS, *constants]
-    options = {"wrapper": wrapper, "constants": {"history_kept_ms": int(TIMEOUT_S * 1000)}}  # dropped tables go sooner
+    wrapper = [sys.executable, "-m", "tests.sql.node", *constants]
+    options = {"wrapper": wrapper, "constants": {"history_kept_ms": 60_000}}  # dropped tables go sooner
     with (
         served(Path(tempfile.mkdtemp(prefix="txstore-sql-")), nodes=1, replicas=1, **options) as cluster,
-        Cluster.connect(cluster.endpoints(), secret=cluster.secret, timeout=TIMEOUT_S) as client,
+        cluster.client() as client,
     ):
         yield Store(client)
 

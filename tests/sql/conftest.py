@@ -1,24 +1,29 @@
-"""Fixtures of the SQL tests. They share one PostgreSQL and one node, so a fixture that creates tables clears both."""
+"""Fixtures of the SQL tests. They share PostgreSQL and the nodes, so a fixture that creates tables clears both."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from tests.sql import one_table
-from tests.sql.both import Both, Store, both
-
-ACCOUNTS = (
-    "CREATE TABLE accounts (id BIGINT PRIMARY KEY, owner TEXT NOT NULL DEFAULT 'nobody', "
-    "balance BIGINT NOT NULL DEFAULT 100, open BOOLEAN DEFAULT true, CHECK (balance >= 0))"
-)
+from tests.sql.both import PATHS, Both, Store, both
+from tests.support.samples import ACCOUNTS
+from tests.support.tiers import long
 
 
 @pytest.fixture(scope="package")
-def shared() -> Iterator[Both]:
-    with both() as started:
-        yield started
+def nodes() -> Iterator[Callable[[str], Both]]:
+    """Yields a function that returns the node for one of PATHS, and starts it at the first call."""
+    with contextlib.ExitStack() as stack:
+        yield functools.cache(lambda path: stack.enter_context(both(PATHS[path])))
+
+
+@pytest.fixture(params=["event loop", long("helpers")])
+def shared(nodes: Callable[[str], Both], request: pytest.FixtureRequest) -> Both:
+    return nodes(request.param)
 
 
 @pytest.fixture

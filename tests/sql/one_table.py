@@ -6,6 +6,7 @@ import math
 import random
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from tests.sql.both import REFUSED, Answer, Both, difference, gathered
@@ -80,3 +81,6 @@ def _depends_on_plan(sql: str, theirs: str, ours: str) -> bool:
         return {theirs[:2], ours[:2]} <= {"22", "23"}
     is_certain = "WHERE id = " in sql or not any(word in sql for word in ("WHERE", "HAVING", "LIMIT", "OFFSET"))
     return (theirs or ours)[:2] == "22" and not is_certain
+
+
+TRAPS = (Path(__file__).parent / "traps.txt").read_text(encoding="utf-8").splitlines()

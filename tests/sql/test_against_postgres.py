@@ -7,16 +7,16 @@ run in a form that must be gathered.
 from __future__ import annotations
 
 import random
-from pathlib import Path
 
 import pytest
 
+from tests.sql.both import PATHS
 from tests.sql.expressions import Generator
-from tests.sql.one_table import complaints
+from tests.sql.one_table import TRAPS, complaints
+from tests.support.tiers import long
 
 ROUNDS = 900
 
-TRAPS = (Path(__file__).parent / "traps.txt").read_text(encoding="utf-8").splitlines()
 
 WITH_LINE_BREAKS = [
     "SELECT 'a\nb' LIKE 'a_b'",
@@ -92,20 +92,27 @@ WITH_PARAMETERS: list[tuple[str, list[object]]] = [
 ]
 
 
-@pytest.mark.parametrize("part", range(3))
+@pytest.mark.parametrize(
+    ("shared", "part"),
+    [*(("event loop", part) for part in range(3)), ("helpers", 0), long("helpers", 1), long("helpers", 2)],
+    indirect=["shared"],
+)
 def test_known_traps_agree_with_postgresql(with_table, part):
     found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS][part::3] for line in complaints(with_table, sql)]
     assert not found, "\n".join(found)
 
 
+@pytest.mark.parametrize("shared", PATHS, indirect=True)
 def test_parameters_take_the_types_that_postgresql_gives_them(with_table):
     found = [line for sql, params in WITH_PARAMETERS for line in complaints(with_table, sql, params)]
     assert not found, "\n".join(found)
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_random_statements_agree_with_postgresql(with_table, seed):
-    rng = random.Random(seed)
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize(("shared", "offset"), [("event loop", 1), ("helpers", 2)], indirect=["shared"])
+def test_random_statements_agree_with_postgresql(with_table, seed, offset):
+    rng = random.Random(seed + offset)
     generator = Generator(rng)
     statements = [generator.select() if rng.random() < 0.7 else generator.write() for _ in range(ROUNDS)]
     found = [line for at, sql in enumerate(statements) for line in complaints(with_table, sql, gathers=at % 4 == 0)]

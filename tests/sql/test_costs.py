@@ -1,10 +1,11 @@
 """No text from a client can keep a node or its helpers busy. These inputs once took seconds or minutes.
 
-The time limit is generous to allow for a busy machine. Each input used to exceed it many times over.
+Each input used to exceed the limit many times over. Only `make test-long` measures the time.
 """
 
 from __future__ import annotations
 
+import contextlib
 import time
 from contextlib import contextmanager, suppress
 
@@ -14,9 +15,10 @@ from nodes.errors import BadRequest, TooLarge
 from nodes.sql import text as texts
 from nodes.sql import types
 from nodes.sql.values.patterns import like
-from tests.mirror import Schema
 from tests.sql.both import REFUSED, difference
-from tests.sql.conftest import ACCOUNTS
+from tests.support.mirror import Schema
+from tests.support.samples import ACCOUNTS
+from tests.support.tiers import long
 
 MOST_SECONDS = 5.0
 LONG = 1_000_000  # characters
@@ -24,16 +26,20 @@ SHORT = 1_000
 
 
 @contextmanager
-def soon():
-    """Limits CPU time rather than wall time, because other tests may run in parallel."""
+def limited_cpu_time():
     started = time.thread_time()
     yield
     assert time.thread_time() - started < MOST_SECONDS
 
 
+@pytest.fixture(params=[pytest.param(contextlib.nullcontext, id="result"), long(limited_cpu_time, id="time")])
+def soon(request):
+    return request.param
+
+
 @pytest.mark.parametrize("type", ["INT", "BIGINT", "BOOLEAN", "NUMERIC", "DOUBLE PRECISION", "BYTEA", "UUID"])
 @pytest.mark.parametrize("text", ["9", "0", " ", ".", "1.9", "\\x", "a "], ids=repr)
-def test_a_long_invalid_literal_is_refused_quickly(type, text):
+def test_a_long_invalid_literal_is_refused_quickly(soon, type, text):
     whole = text + text[-1] * LONG + "!"
     with soon(), pytest.raises(BadRequest):
         types.from_text(whole if type != "BYTEA" else "\\x" + whole, type)
@@ -49,13 +55,13 @@ def test_a_long_invalid_literal_is_refused_quickly(type, text):
     ],
     ids=["a long run", "many runs", "a run that nearly repeats", "a run at the beginning"],
 )
-def test_a_like_mismatch_is_found_quickly(text, pattern):
+def test_a_like_mismatch_is_found_quickly(soon, text, pattern):
     with soon():
         assert like(text, pattern, "\\") == 0
 
 
 @pytest.mark.parametrize("pattern", ["%a_b%", "%" + "a_" * 5_000 + "b%", "%" + "a" * 50_000 + "_b%"], ids=len)
-def test_the_cost_of_a_pattern_with_underscores_is_bounded(pattern):
+def test_the_cost_of_a_pattern_with_underscores_is_bounded(soon, pattern):
     with soon(), pytest.raises(TooLarge):
         like("a" * LONG, pattern, "\\")
     prose = "The quick brown fox jumps over the lazy dog. " * 20_000
@@ -107,13 +113,13 @@ def nested(text: str, innermost: str) -> str:
     ],
     ids=["CASE", "BETWEEN", "IN", "nullif", "date_trunc", "OR"],
 )
-def test_repeated_operands_do_not_double_with_each_nesting_level(schema, sql):
+def test_repeated_operands_do_not_double_with_each_nesting_level(soon, schema, sql):
     with soon(), suppress(TooLarge):
         schema.plan(f"SELECT {sql} FROM accounts")
 
 
 @pytest.mark.parametrize("part", ["(", "'", "$a", "/*", "1,", '"', "e'\\", "?", ":a "])
-def test_a_long_text_is_split_quickly_and_one_beyond_the_limit_is_refused(part):
+def test_a_long_text_is_split_quickly_and_one_beyond_the_limit_is_refused(soon, part):
     with soon(), suppress(BadRequest, TooLarge):
         texts.read(part * (LONG // 10), texts.MARKS)
     with pytest.raises(TooLarge):
@@ -149,7 +155,7 @@ def enclosed(before: str, innermost: str, after: str, head: str = "SELECT ") -> 
     ],
     ids=lambda sql: sql[:30],
 )
-def test_a_short_text_is_planned_with_little_work(schema, sql):
+def test_a_short_text_is_planned_with_little_work(soon, schema, sql):
     with soon():
         schema.plan(sql)
 

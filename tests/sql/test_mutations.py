@@ -9,8 +9,7 @@ import pytest
 
 from tests.sql.expressions import Generator
 from tests.sql.mutations import mutated
-from tests.sql.one_table import answers, complaint
-from tests.sql.test_against_postgres import TRAPS
+from tests.sql.one_table import TRAPS, answers, complaint
 
 COMPARED = 2_000
 # Rows may differ legitimately: by the time, or by those that a LIMIT chooses when the order has lost a key.
@@ -19,9 +18,11 @@ UNCERTAIN = re.compile("now|current_|limit|offset|fetch", re.I)
 MALFORMED = re.compile(r"^\s*--|\$\d")
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_a_mutated_statement_is_answered_or_rejected_as_by_postgresql(with_table, seed):
-    rng, found = random.Random(seed), []
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize(("shared", "offset"), [("event loop", 1), ("helpers", 2)], indirect=["shared"])
+def test_a_mutated_statement_is_answered_or_rejected_as_by_postgresql(with_table, seed, offset):
+    rng, found = random.Random(seed + offset), []
     generator = Generator(rng)
     for _ in range(COMPARED):
         sql = mutated(rng, rng.choice([rng.choice(TRAPS), generator.select(), generator.write()]))

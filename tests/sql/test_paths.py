@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.mirror import Schema
-from tests.sql.conftest import ACCOUNTS
+from tests.support.mirror import Schema
+from tests.support.samples import ACCOUNTS
 
 EVENTS = """CREATE TABLE events (customer BIGINT, number INT, id UUID, at TIMESTAMPTZ DEFAULT now(), weight FLOAT8,
     label TEXT CHECK (length(label) < 50), seal BYTEA, price NUMERIC(10, 2), PRIMARY KEY (customer, number))"""

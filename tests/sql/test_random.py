@@ -4,26 +4,39 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sql.both import both
+from tests.sql.both import PATHS, both
 from tests.sql.fuzz.rounds import STATEMENTS, TINY_LIMITS, Differs, Round
+from tests.support.tiers import long, sampled
 
-COUNT = 3_000
+ROUNDS = 3_000 // STATEMENTS // len(PATHS)  # on each path
+
+
+@pytest.fixture(scope="module", params=["event loop", long("helpers")])
+def path(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def tiny():
-    with both(TINY_LIMITS) as sides:
+def tiny(path):
+    with both([*TINY_LIMITS, *PATHS[path]]) as sides:
         yield sides
 
 
-@pytest.mark.parametrize("seed", range(COUNT // STATEMENTS))
-def test_a_round_of_random_statements_agrees_with_postgresql(tiny, seed):
-    played = Round(tiny, seed)
+@pytest.mark.parametrize("number", sampled(range(ROUNDS), ROUNDS))
+def test_a_round_of_random_statements_agrees_with_postgresql(tiny, path, number):
+    played = Round(tiny, number + ROUNDS * list(PATHS).index(path))
     played.run()
     assert played.counts["query with rows"] > STATEMENTS // 10
     assert played.counts["write with rows"] > 0
 
 
+@pytest.mark.long
+@pytest.mark.fuzz
+def test_the_round_of_any_seed_agrees_with_postgresql(tiny, path, seed):
+    Round(tiny, seed + list(PATHS).index(path)).run()
+
+
+@pytest.mark.long
 def test_a_round_notices_a_lost_row(tiny, monkeypatch):
     ask = tiny.ours.ask
 

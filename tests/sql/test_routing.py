@@ -11,7 +11,7 @@ from nodes.sql import keys
 from nodes.sql.binding import MAX_COMBINED, MAX_KEYS, Binder
 from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import SKIP_LOCKED, RowLocks
-from tests.mirror import Schema
+from tests.support.mirror import Schema
 
 LEDGER = "CREATE TABLE ledger (account INT, number BIGINT, note TEXT, PRIMARY KEY (number, account)) SHARD BY (account)"
 

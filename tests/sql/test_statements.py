@@ -6,8 +6,8 @@ import pytest
 
 from nodes.errors import ConstraintViolation, NotSupported, StoreError
 from nodes.requests import Column
-from tests.mirror import Schema
 from tests.sql.both import difference, gathered
+from tests.support.mirror import Schema
 
 
 def refusal(store, sql, params=()) -> tuple[str, str]:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sql.tpc import c, c_data, h
+
+pytestmark = pytest.mark.long
 
 SMALL = c_data.Size(warehouses=2, items=200, customers=10)
 # Each of these writes violates at least the condition with its number.

@@ -18,8 +18,8 @@ from nodes.sql.schema import ShardRows
 from nodes.sql.values import doubles, moments, numerics
 from nodes.sql.values.doubles import ExactSum
 from nodes.storage.merge import merge
-from tests.mirror import Schema
 from tests.sql.both import Store, gathered
+from tests.support.mirror import Schema
 
 DOUBLES = st.floats(allow_nan=False)
 FINITE = st.floats(allow_nan=False, allow_infinity=False)

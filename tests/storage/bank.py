@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Fragment, Image, TableDef
+from nodes.core.engine import Marks
+from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Ddl, Fragment, Image, TableDef
 from nodes.storage.sqlite import SqliteEngine
 
 ACCOUNTS = TableDef(
@@ -78,3 +79,40 @@ def history(engine: SqliteEngine) -> list[list[Any]]:
 
 def rows_at(engine: SqliteEngine, ts: int) -> list[list[Any]]:
     return engine.read(reads("", snapshot_sql=ROWS_AT), ts).rows
+
+
+SLOTS = 60
+
+
+def slot_images(slot: int) -> list[Image]:
+    """Returns the images for a slot from 3 on, which set account 1 to the slot's number and add an account."""
+    return [Image(2, [1], 10 if slot == 3 else slot * 10 - 10, [1, slot, None]), Image(2, None, 0, [slot, slot, None])]
+
+
+def apply_slots(engine: SqliteEngine) -> None:
+    for slot in range(engine.applied + 1, SLOTS + 1):
+        apply(engine, slot_images(slot), slot * 10)
+
+
+def define(engine: SqliteEngine, ddl: Ddl, at: int) -> None:
+    engine.begin()
+    engine.define(ddl, at)
+    engine.advance(engine.applied + 1, 1)
+    engine.commit()
+
+
+def is_sound(engine: SqliteEngine) -> bool:
+    return list(engine._main.execute("PRAGMA integrity_check")) == [("ok",)]
+
+
+def forget(engine: SqliteEngine, horizon: int, most: int = 1) -> None:
+    engine.begin()
+    engine.set_marks(Marks(horizon=horizon))
+    engine.commit()
+    while engine.forget(most):
+        pass
+
+
+def stopped_clock() -> float:
+    """With this clock no time budget runs out, however slow the machine is."""
+    return 0.0

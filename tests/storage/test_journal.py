@@ -14,8 +14,7 @@ import pytest
 from nodes.errors import Corrupt, Unavailable
 from nodes.storage.journal import Journal
 from nodes.storage.segments import encode_batch, encode_header
-
-WAIT_S = 30
+from tests.support.waiting import TIMEOUT_S
 
 
 class Watch:
@@ -38,7 +37,7 @@ class Watch:
 
     def wait_for(self, ticket: int) -> None:
         with self.changed:
-            assert self.changed.wait_for(lambda: bool(self.tickets and self.tickets[-1] >= ticket), WAIT_S)
+            assert self.changed.wait_for(lambda: bool(self.tickets and self.tickets[-1] >= ticket), TIMEOUT_S)
 
 
 @contextmanager

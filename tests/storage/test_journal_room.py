@@ -7,7 +7,8 @@ import threading
 
 import pytest
 
-from tests.storage.test_journal_disk import WAIT_S, Disk, Run, replay_of
+from tests.storage.fake_disk import Disk, Run, replay_of
+from tests.support.waiting import TIMEOUT_S
 
 
 def run_out_of_room(run: Run, number: int, part: int, *records: bytes) -> None:
@@ -22,7 +23,7 @@ def run_out_of_room(run: Run, number: int, part: int, *records: bytes) -> None:
 
     run.disk.write = fail  # type: ignore[method-assign]
     run.put(*records)
-    assert has_failed.wait(WAIT_S)
+    assert has_failed.wait(TIMEOUT_S)
     assert (run.journal.durable, run.failures) == (run.tickets[-1], [])
 
 

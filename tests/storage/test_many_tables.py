@@ -15,8 +15,7 @@ from nodes.sql.schema import AddColumns, ColumnDef, CreateTable, DropTable, Frag
 from nodes.storage import sqlite_empty, sqlite_tables
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_view import StoreView
-from tests.storage.bank import apply, commits
-from tests.storage.test_sqlite_tables import define, forget, is_sound
+from tests.storage.bank import apply, commits, define, forget, is_sound
 
 FIRST = 10
 
@@ -184,6 +183,7 @@ def test_layouts_survive_a_restart(tmp_path: Path) -> None:
     again.close()
 
 
+@pytest.mark.long
 def test_wide_tables_of_others_do_not_use_up_the_time_of_a_read(tmp_path: Path) -> None:
     """After a schema change, a connection's next statement parses the whole schema."""
     engine = SqliteEngine(tmp_path / "s1.db")

@@ -11,12 +11,12 @@ import pytest
 
 from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Fragment, Image, TableDef
 from nodes.storage.sqlite import SqliteEngine
-from tests.storage.bank import apply, commits, creates, history, opened, reads, rows_at, rows_now, writes
+from tests.storage.bank import apply, commits, creates, history, opened, reads, rows_at, rows_now, stopped_clock, writes
 
 
 @pytest.fixture
 def engine() -> Iterator[SqliteEngine]:
-    engine = opened(SqliteEngine(None), (1, 100), (2, 200), (3, 300))
+    engine = opened(SqliteEngine(None, clock=stopped_clock), (1, 100), (2, 200), (3, 300))
     yield engine
     engine.close()
 
@@ -280,7 +280,7 @@ def test_repeated_texts_are_prepared_once_whatever_is_bound(engine: SqliteEngine
 
 
 def test_consecutive_evaluations_change_nothing_and_see_applies_between_them(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 100))
+    engine = opened(SqliteEngine(tmp_path / "s1.db", clock=stopped_clock), (1, 100), (2, 100))
     spend = [writes("UPDATE t2_1 SET balance = balance - 40 WHERE id = 1 RETURNING balance")]
     for _ in range(2):
         found = engine.evaluate(spend, budget_ms=50)

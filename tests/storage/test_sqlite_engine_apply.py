@@ -15,7 +15,20 @@ import pytest
 from nodes.errors import Corrupt, ReplicaStopped, StoreDamaged, StoreError
 from nodes.sql.schema import ColumnDef, CreateTable, Fragment, Image, TableDef
 from nodes.storage.sqlite import SqliteEngine
-from tests.storage.bank import ACCOUNTS, ROWS_AT, apply, commits, history, opened, reads, rows_at, rows_now, writes
+from tests.storage.bank import (
+    ACCOUNTS,
+    ROWS_AT,
+    SLOTS,
+    apply,
+    apply_slots,
+    commits,
+    history,
+    opened,
+    reads,
+    rows_at,
+    rows_now,
+    writes,
+)
 
 NOTES = TableDef(3, "notes", 2, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,))
 
@@ -248,24 +261,11 @@ def test_a_commit_fails_if_the_files_applied_slot_has_changed(tmp_path: Path) ->
     engine.close()
 
 
-SLOTS = 60
-
-
-def slot_images(slot: int) -> list[Image]:
-    """Returns the images for a slot from 3 on, which set account 1 to the slot's number and add an account."""
-    return [Image(2, [1], 10 if slot == 3 else slot * 10 - 10, [1, slot, None]), Image(2, None, 0, [slot, slot, None])]
-
-
-def apply_slots(engine: SqliteEngine) -> None:
-    for slot in range(engine.applied + 1, SLOTS + 1):
-        apply(engine, slot_images(slot), slot * 10)
-
-
 CHILD = """
 import os, pathlib, sys
 from nodes.storage.sqlite import SqliteEngine
 from tests.storage.bank import opened
-from tests.storage.test_sqlite_engine_apply import apply_slots
+from tests.storage.bank import apply_slots
 engine = opened(SqliteEngine(pathlib.Path(sys.argv[1])), (1, 2))
 apply_slots(engine)
 engine.begin()

@@ -6,16 +6,29 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import apsw
 import msgspec
 import pytest
 
-from nodes.core.engine import Marks
+from nodes.core.engine import Marks, StoreBlocked
 from nodes.errors import ReplicaStopped, SnapshotTooOld
 from nodes.sql.schema import AddColumns, CheckDef, ColumnDef, CreateTable, Ddl, DropTable, Fragment, Image, TableDef
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_view import StoreView
-from tests.storage.bank import ACCOUNTS, ROWS_AT, commits, opened, reads, rows_at, rows_now, writes
+from tests.storage.bank import (
+    ACCOUNTS,
+    ROWS_AT,
+    commits,
+    define,
+    forget,
+    is_sound,
+    opened,
+    reads,
+    rows_at,
+    rows_now,
+    writes,
+)
 
 LIMIT = ColumnDef("credit", "INT", not_null=True, has_default=True, default=5)
 SCORE = ColumnDef("score", "DOUBLE PRECISION", has_default=True, default="NaN")
@@ -25,13 +38,6 @@ def widened(*columns: ColumnDef, version: int = 3, checks: tuple[CheckDef, ...] 
     every = (*ACCOUNTS.columns, *columns)
     table = msgspec.structs.replace(ACCOUNTS, version=version, columns=every, checks=(*ACCOUNTS.checks, *checks))
     return AddColumns(table, len(columns))
-
-
-def define(engine: SqliteEngine, ddl: Ddl, at: int) -> None:
-    engine.begin()
-    engine.define(ddl, at)
-    engine.advance(engine.applied + 1, 1)
-    engine.commit()
 
 
 def attempt(engine: SqliteEngine, ddl: Ddl) -> tuple[str, str]:
@@ -46,10 +52,6 @@ def attempt(engine: SqliteEngine, ddl: Ddl) -> tuple[str, str]:
 def all_rows(engine: SqliteEngine, table: str = "t2_1") -> list[list[Any]]:
     fragment = Fragment(0, f"SELECT * FROM {table} ORDER BY id", [], [(2, 3)], [], False)
     return engine.evaluate([fragment]).rows[0].rows
-
-
-def is_sound(engine: SqliteEngine) -> bool:
-    return list(engine._main.execute("PRAGMA integrity_check")) == [("ok",)]
 
 
 @pytest.fixture
@@ -210,14 +212,6 @@ def test_a_dropped_table_ends_but_its_rows_stay_until_the_horizon_has_passed(eng
     engine.rollback()
 
 
-def forget(engine: SqliteEngine, horizon: int, most: int = 1) -> None:
-    engine.begin()
-    engine.set_marks(Marks(horizon=horizon))
-    engine.commit()
-    while engine.forget(most):
-        pass
-
-
 def test_definitions_outlive_the_process(tmp_path: Path) -> None:
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     define(engine, widened(LIMIT), 20)
@@ -264,3 +258,30 @@ def test_a_running_read_keeps_its_rows_despite_ddl_and_pruning(tmp_path: Path, m
     with pytest.raises(SnapshotTooOld):
         rows_at(engine, 15)
     engine.close()
+
+
+def test_pruning_skips_a_table_whose_first_rows_were_rolled_back(engine: SqliteEngine) -> None:
+    """A full disk causes such a rollback, which also removes the SQLite tables that were created for the rows."""
+    define(engine, CreateTable(msgspec.structs.replace(ACCOUNTS, id=5, name="later", version=4)), 20)
+    engine.begin()
+    engine.install([Image(5, None, 0, [1, 100, None])], 30)
+    engine.install([Image(5, [1], 30, [1, 101, None])], 40)
+    engine.rollback()
+    assert not engine.forget(100)
+
+
+def test_pruning_that_was_rolled_back_is_repeated(engine: SqliteEngine) -> None:
+    def fail_for_lack_of_space() -> bool:
+        raise apsw.FullError("database or disk is full")
+
+    commits(engine, 20, writes("UPDATE t2_1 SET balance = 0 WHERE id = 1"))
+    engine.begin()
+    engine.set_marks(Marks(0, 0, 30, 30))
+    engine.commit()
+    engine._main.db.set_commit_hook(fail_for_lack_of_space)
+    with pytest.raises(StoreBlocked):
+        engine.forget(100)
+    engine._main.db.set_commit_hook(None)
+    assert len(all_rows(engine, "t2_1__history")) == 1
+    engine.forget(100)
+    assert all_rows(engine, "t2_1__history") == []

@@ -13,9 +13,9 @@ from nodes.errors import StoreError
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Fragment, Image
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_view import StoreView
-from tests.mirror import Schema
 from tests.sim.schemas import Author, draw_table
 from tests.storage.bank import ROWS_AT, apply, opened, reads, rows_at, writes
+from tests.support.mirror import Schema
 
 TABLES = 25
 TRANSACTIONS = 25
@@ -56,9 +56,12 @@ def summary(found: Evaluation) -> str:
     return repr((found.rows, images))
 
 
-@pytest.mark.parametrize("seed", range(TABLES))
-def test_the_view_evaluates_transactions_like_the_engine(seed: int, tmp_path: Path) -> None:
-    rng = random.Random(seed)
+@pytest.mark.fuzz
+@pytest.mark.parametrize(
+    "offset", [*range(8), *(pytest.param(each, marks=pytest.mark.long) for each in range(8, TABLES))]
+)
+def test_the_view_evaluates_transactions_like_the_engine(seed: int, offset: int, tmp_path: Path) -> None:
+    rng = random.Random(seed + offset)
     beside = Beside(rng, tmp_path / "s1.db")
     (rows,) = beside.author.rows()
     beside.commit(beside.both(beside.fragments([rows.sql]), []).images)

@@ -8,18 +8,7 @@ import pytest
 
 from nodes.storage.sqlite_store import SqliteStore
 from nodes.storage.stores import SqliteStores
-
-TABLE = "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;"
-
-
-def opened(directory: Path) -> SqliteStores:
-    return SqliteStores(directory, lambda group, path: SqliteStore(path, TABLE))
-
-
-def fill(store: SqliteStore, slot: int) -> None:
-    store.begin()
-    store.advance(slot, 1)
-    store.commit()
+from tests.storage.small_stores import TABLE, fill, opened
 
 
 def names(directory: Path) -> list[str]:

@@ -12,7 +12,7 @@ import pytest
 
 from nodes.core.engine import StoreBlocked
 from nodes.storage.sqlite_store import SqliteStore
-from tests.storage.test_stores import fill, opened
+from tests.storage.small_stores import fill, opened
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from dataclasses import fields
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from tests.tidy import ROOT
+from tests.support.tidy import ROOT
 from txstore.web.limits import Limits, limits_from
 
 

@@ -55,6 +55,7 @@ def test_empty_data_cannot_be_proposed() -> None:
 
 
 # -- phase 1
+@pytest.mark.long
 def test_phase_1_reads_ten_thousand_open_slots_page_by_page() -> None:
     """P17: n2 holds the odd slots under ballot 1.2, and n3 all slots under 1.3. n2 crashes between two pages."""
     old, new = next_ballot(0, 2), next_ballot(0, 3)

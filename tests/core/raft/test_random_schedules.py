@@ -155,12 +155,13 @@ class Schedule:
             assert sorted(token for token, _ in node.reads) == sorted(node.asked), "every read is answered once"
 
 
+@pytest.mark.fuzz
 @pytest.mark.parametrize("first", range(0, 120, SEEDS_A_TEST))
-def test_every_schedule_keeps_the_invariants_and_heals(first: int) -> None:
-    for seed in range(first, first + SEEDS_A_TEST):
-        schedule = Schedule(seed)
+def test_every_schedule_keeps_the_invariants_and_heals(seed: int, first: int) -> None:
+    for each in range(seed + first, seed + first + SEEDS_A_TEST):
+        schedule = Schedule(each)
         try:
             schedule.run()
             schedule.heal_and_converge()
         except AssertionError as error:
-            raise AssertionError(f"seed {seed}: {error}") from error
+            raise AssertionError(f"seed {each}: {error}") from error

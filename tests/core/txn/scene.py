@@ -18,7 +18,7 @@ from nodes.sql import keys
 from nodes.sql.schema import Fragment, Lock
 from nodes.storage.sqlite import SqliteEngine
 from nodes.storage.sqlite_decisions import SqliteDecisions
-from tests.storage.bank import ROWS_AT, opened
+from tests.storage.bank import ROWS_AT, opened, stopped_clock
 
 CLUSTER = b"cluster"
 GATEWAY_NODE = 7
@@ -182,7 +182,7 @@ class ShardReplica(Replica):
     def __init__(
         self, engine: SqliteEngine | None = None, node: int = 1, lead: bool = True, log: Sequence[Entry] = ()
     ) -> None:
-        self.engine = engine or opened(SqliteEngine(None), (1, 100), (2, 200))
+        self.engine = engine or opened(SqliteEngine(None, clock=stopped_clock), (1, 100), (2, 200))
         host = FakeHost("s1", node)
         host.store = self.engine
         super().__init__(Shard(self.engine, host), host, decode_shard_entry, self.engine.applied)

@@ -13,8 +13,8 @@ from nodes.sql.schema import TABLE, Fragment
 from nodes.sql.text import DDL
 from nodes.storage.sqlite import SqliteEngine
 from tests.core.txn.scene import ShardReplica, execute
-from tests.mirror import Schema
-from tests.storage.bank import commits
+from tests.storage.bank import commits, stopped_clock
+from tests.support.mirror import Schema
 
 LINES = "CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT NOT NULL, PRIMARY KEY (a, b, c))"
 ROWS = """INSERT INTO lines VALUES (1, 1, 'x', 0), (1, 1, 'y', 0), (1, 2, 'x', 0), (1, 3, 'x', 9),
@@ -35,7 +35,7 @@ class SqlShard(ShardReplica):
     def __init__(self, create: str = LINES, rows: str = ROWS) -> None:
         self.schema = schema_of(create)
         self.table_def = [table for table in self.schema.engine.tables() if table.kind == TABLE][-1]
-        engine = self.schema.define_in(SqliteEngine(None))
+        engine = self.schema.define_in(SqliteEngine(None, clock=stopped_clock))
         commits(engine, 2, self.fragment(rows))
         super().__init__(engine)
 

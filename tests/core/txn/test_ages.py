@@ -7,8 +7,8 @@ import msgspec
 from nodes import ids
 from nodes.core.txn import ages
 from nodes.core.txn.messages import WOUNDED, Dated, Execute, Refused, Voted, Wound
+from tests.core.txn.fake_gateway import Gateway
 from tests.core.txn.scene import ShardReplica, execute, new_id, row, update
-from tests.core.txn.test_attempt import Gateway
 
 FIRST, SECOND, THIRD = new_id(1), new_id(2), new_id(3)
 LATER = 1 << 40

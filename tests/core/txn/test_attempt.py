@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
@@ -13,7 +11,6 @@ from nodes.core.txn.attempt import (
     OVER,
     SEND_AGAIN_TICKS,
     Aborted,
-    Attempt,
     Committed,
     Unknown,
     Unsent,
@@ -34,68 +31,10 @@ from nodes.core.txn.messages import (
     NotHome,
     Outcome,
     Refused,
-    Voted,
     Wound,
 )
-from nodes.sql.schema import ShardRows
-from tests.core.txn.scene import GATEWAY_NODE, new_id, update
-
-TXN, ONE, OLD = new_id(2), new_id(2, "s1"), new_id(1)
-ROWS = [ShardRows([], 1)]
-DEADLINE = 100
-
-
-class Gateway:
-    """Runs one attempt on s1 and s2, or on s1 alone, and records its messages."""
-
-    def __init__(
-        self, txn: bytes = TXN, refusal: Refused | None = None, leaders: tuple[int, int, int] = (1, 2, 3)
-    ) -> None:
-        self.node, self.now = GATEWAY_NODE, 0
-        self.leaders = dict(zip(("s1", "s2", "c2"), leaders, strict=True))
-        self.sent: list[tuple[str, int, Any]] = []
-        self.ends: list[Any] = []
-        self.noted: list[tuple[str, str, Any]] = []
-        shards = ["s1"] if txn == ONE else ["s1", "s2"]
-        parts = {shard: [update(1, 1)] for shard in shards}
-        self.attempt = Attempt(txn, txn[:20], parts, DEADLINE, self, lambda rows, then: then(refusal), self.ends.append)
-        self.attempt.start()
-
-    def to_leader(self, group: str, message: Any) -> int:
-        leader = self.leaders[group]
-        if leader:
-            self.sent.append((group, leader, message))
-        return leader
-
-    def leader_of(self, group: str) -> int:
-        return self.leaders[group]
-
-    def send(self, node: int, target: str, message: Any) -> None:
-        self.sent.append((target, node, message))
-
-    def note(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
-        self.noted.append((step, group, detail))
-
-    def said(self, kind: type) -> list[tuple[str, int, Any]]:
-        """Removes and returns the sent messages of this type."""
-        found = [item for item in self.sent if isinstance(item[2], kind)]
-        self.sent = [item for item in self.sent if not isinstance(item[2], kind)]
-        return found
-
-    def vote(self, *shards: str) -> None:
-        for shard in shards:
-            self.attempt.on_voted(Voted(TXN, shard, ROWS, True))
-
-    def pass_ticks(self, count: int) -> None:
-        for _ in range(count):
-            self.now += 1
-            if self.attempt.state != OVER:
-                self.attempt.tick()
-
-    @property
-    def end(self) -> Any:
-        assert len(self.ends) == 1, "an attempt ends once"
-        return self.ends[0]
+from tests.core.txn.fake_gateway import DEADLINE, OLD, ONE, ROWS, TXN, Gateway
+from tests.core.txn.scene import GATEWAY_NODE
 
 
 def aborts(gateway: Gateway) -> list[str]:

@@ -55,9 +55,10 @@ def test_escalation_does_not_affect_other_tables() -> None:
     assert dict(bounded({}, need)) == {TABLE: X, (3, b""): IX, (3, b"z"): X}
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_all_requested_locks_are_covered_within_the_limit(seed: int) -> None:
-    rng, held = random.Random(seed), dict[Node, int]()
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(40))
+def test_all_requested_locks_are_covered_within_the_limit(seed: int, offset: int) -> None:
+    rng, held = random.Random(seed + offset), dict[Node, int]()
     for _ in range(12):
         need: dict[Node, int] = {}
         for _ in range(rng.randint(1, 5)):

@@ -8,7 +8,7 @@ from nodes.core.locks import X
 from nodes.core.txn.messages import FAILED, STALE, Outcome, Refused, Voted
 from nodes.sql.schema import AddColumns, ColumnDef, DropTable, Fragment, Lock
 from tests.core.txn.scene import ShardReplica, execute, update
-from tests.core.txn.test_shard import COMMITTED, OLD, TXN, YOUNG, prepared
+from tests.core.txn.shard_cases import COMMITTED, OLD, TXN, YOUNG, prepared
 from tests.storage.bank import ACCOUNTS
 
 

@@ -23,9 +23,9 @@ from nodes.sql.schema import SKIP_LOCKED, TableDef
 from nodes.sql.text import DDL
 from tests.core.txn.scene import GATEWAY_NODE, new_id
 from tests.core.txn.sql_shard import LINES, SqlShard
-from tests.mirror import Schema
 from tests.sim.operations import EXTRAS, SCHEMA, Mix, statement
 from tests.sim.schemas import Author, draw_table
+from tests.support.mirror import Schema
 
 FIRST, SECOND = new_id(5), new_id(9)
 
@@ -321,9 +321,10 @@ def test_every_kind_of_statement_has_an_entry_for_each_way_to_name_rows() -> Non
     assert shown - SHAPES == {"ddl truncate"}, "these shapes are missing from SHAPES"
 
 
+@pytest.mark.long
 def test_the_simulator_draws_every_shape() -> None:
     """Draws until every shape has appeared, except SELECT without a table and FOR SHARE SKIP LOCKED."""
-    rng = random.Random()
+    rng = random.Random(0)
     missing = SHAPES - {"select no table", "select for share skip locked"} - _of_extras(Mix(rng, 3)) - _of_sessions()
     for _ in range(20_000):  # the rarest shape appears once in a few thousand draws
         table = draw_table(rng, "drawn", 3)

@@ -8,26 +8,18 @@ must conflict, in either order.
 from __future__ import annotations
 
 import random
-from itertools import product
-from typing import NamedTuple
 
 import pytest
 
-from nodes.core.locks import CONFLICT, JOIN, MODES, Node
+from nodes.core.locks import CONFLICT
 from nodes.core.txn import evaluated
-from nodes.core.txn.evaluated import bounded, image_locks
 from nodes.core.txn.messages import SnapshotRead, SnapshotRefused, SnapshotRows
-from nodes.errors import StoreError
 from nodes.sql import binding
-from nodes.sql.schema import Fragment, Image
+from tests.core.txn.random_tables import Drawn, Held
 from tests.core.txn.scene import GATEWAY_NODE, new_id
 from tests.core.txn.sql_shard import SqlShard
-from tests.sim.schemas import Author, Table, draw_table
-from tests.storage.bank import apply
 
-TABLES = 100
 FIRST, SECOND = new_id(5), new_id(9)
-Held = dict[Node, int]
 
 # These statements divide by a column, and their keys exclude the row (1, 1), in which that column is 0.
 BY_B = "CREATE TABLE pairs (a INT, b INT, d INT, PRIMARY KEY (a, b)) SHARD BY (b)"
@@ -49,104 +41,20 @@ ELSEWHERE = {
 }
 
 
-class Answer(NamedTuple):
-    """Holds a statement's result with locks and as a snapshot, for one state of the table. `held` are all its locks.
-    `planned` are those taken before the evaluation, and a snapshot uses only these to decide whether to wait."""
-
-    result: str
-    snapshot: str
-    held: Held
-    planned: Held
-
-
-class Drawn:
-    """Holds a random table with some rows on one shard, and a generator of statements for it."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self.rng = rng
-        self.table: Table = draw_table(rng, "drawn", 1)
-        self.author = Author(rng, [self.table])
-        (rows,) = self.author.rows()
-        self.rows = rows.sql
-        self.shard = SqlShard(self.table.sql, self.rows)
-        self.engine = self.shard.engine
-        self.ts = 10
-
-    def statement(self, part: str) -> str:
-        """Returns a random statement that contains `part`."""
-        while True:
-            found = [each.sql for several in self.author.transactions(2) for each in several if part in each.sql]
-            if found:
-                return self.rng.choice(found)
-
-    def answer(self, sql: str) -> Answer:
-        fragment = self.shard.fragment(sql)
-        found = self.engine.evaluate([fragment])
-        result = repr(found.error or (found.rows, [(image.old_key, image.row) for image in found.images]))
-        planned = dict(bounded({}, joined(fragment)))
-        return Answer(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
-
-    def _snapshot(self, fragment: Fragment) -> str:
-        if fragment.writes:
-            return ""
-        try:
-            return repr(self.engine.read(fragment, self.ts))
-        except StoreError as error:
-            return repr(error.info)
-
-    def locked(self, planned: Held, images: list[Image]) -> Held:
-        held = dict(planned)
-        for node, mode in image_locks(self.engine, held, images):
-            held[node] = JOIN[held.get(node, mode)][mode]
-        return held
-
-    def write(self, sql: str) -> Held:
-        """Applies a write and returns its locks, or none if it changed nothing."""
-        fragment = self.shard.fragment(sql)
-        found = self.engine.evaluate([fragment])
-        if found.error is not None or not found.images:
-            return {}
-        self.ts += 1
-        apply(self.engine, found.images, self.ts)
-        return self.locked(dict(bounded({}, joined(fragment))), found.images)
-
-    def writes(self) -> list[str]:
-        """Returns a DELETE, an INSERT and an UPDATE for every possible row, in random order."""
-        name, numbers = self.table.name, self.table.numbers
-        found = []
-        for key in product(*self.table.keys.values()):
-            where = " AND ".join(f"{column} = {value}" for column, value in zip(self.table.keys, key, strict=True))
-            row = [*key, *(self.rng.choice("0012") for _ in numbers)]
-            found += [
-                f"DELETE FROM {name} WHERE {where}",
-                f"INSERT INTO {name} ({', '.join([*self.table.keys, *numbers])}) VALUES ({', '.join(row)})",
-                f"UPDATE {name} SET {self.rng.choice(numbers)} = {self.rng.choice('001')} WHERE {where}",
-            ]
-        self.rng.shuffle(found)
-        return found
-
-
-def joined(fragment: Fragment) -> Held:
-    need: Held = {}
-    for lock in fragment.locks:
-        node, mode = (lock.table, lock.key), MODES[lock.mode]
-        need[node] = JOIN[need.get(node, mode)][mode]
-    return need
-
-
 def conflict(one: Held, other: Held) -> bool:
     return any(node in one and CONFLICT[one[node]][mode] for node, mode in other.items())
 
 
+@pytest.mark.parametrize("tables", [15, pytest.param(100, marks=[pytest.mark.long, pytest.mark.fuzz])])
 @pytest.mark.parametrize("nodes", [3, 1_000])
 def test_every_write_that_changes_an_answer_conflicts_with_its_locks(
-    monkeypatch: pytest.MonkeyPatch, nodes: int
+    monkeypatch: pytest.MonkeyPatch, seed: int, nodes: int, tables: int
 ) -> None:
     monkeypatch.setattr(binding, "MAX_KEYS", nodes)
     monkeypatch.setattr(evaluated, "MAX_LOCKS", nodes)
-    rng = random.Random()
+    rng = random.Random(seed)
     changed = free = 0
-    for number in range(TABLES):
+    for number in range(tables):
         drawn = Drawn(rng)
         sql = drawn.statement("2 / " if number % 2 else "")
         before = drawn.answer(sql)
@@ -163,8 +71,8 @@ def test_every_write_that_changes_an_answer_conflicts_with_its_locks(
             if before.snapshot != after.snapshot:
                 assert conflict(before.planned, written), words
             before = after
-    assert changed > TABLES, "hardly any answer depends on a row"
-    assert free > TABLES, "hardly any row is free"
+    assert changed > tables, "hardly any answer depends on a row"
+    assert free > tables, "hardly any row is free"
 
 
 @pytest.mark.parametrize("name", ELSEWHERE)

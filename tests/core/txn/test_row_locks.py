@@ -12,6 +12,7 @@ from nodes.core.txn.messages import HOLD, PREPARE, Execute, Finished, Held, Outc
 from nodes.core.txn.row_locks import FLIGHT_TICKS, SPARE_ROWS
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
+from tests.core.txn.shard_cases import point
 
 FIRST, SECOND, THIRD = new_id(1, "c1"), new_id(2, "c1"), new_id(3, "c1")
 ACCOUNTS = SPARE_ROWS * 2
@@ -28,13 +29,6 @@ def lock(wait: int, mode: str = "X", limit: int = -1, expect_rows: int = -1, abo
         sql, params = f"{sql} LIMIT ?2 OFFSET ?3", [above, limit, 0]
     rows = RowLocks(mode, wait, 1, limit)
     return Fragment(0, sql, params, [(2, 1)], [Lock(2, b"", shared[wait])], False, expect_rows=expect_rows, rows=rows)
-
-
-def point(account: int, wait: int) -> Fragment:
-    locks = [Lock(2, b"", "IX"), Lock(2, row(account), "X")]
-    rows = RowLocks("X", wait, 0)
-    sql = "SELECT balance FROM t2_1 WHERE id = ?1"
-    return Fragment(0, sql, [account], [(2, 1)], locks, False, point=True, rows=rows)
 
 
 def ask(

@@ -27,19 +27,9 @@ from nodes.core.txn.recovery import FIRST_QUESTION_TICKS
 from nodes.errors import ReplicaStopped
 from nodes.ids import age_of
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, execute, new_id, row, select, update
+from tests.core.txn.shard_cases import ABORTED, COMMITTED, OLD, TXN, YOUNG, prepared
 
-OLD, TXN, YOUNG = new_id(1), new_id(2), new_id(3)
 WOUND = Wound(TXN, "s1", OLD, 2, row(1), age_of(OLD) + OLD)
-COMMITTED, ABORTED = Outcome(TXN, True, 50, "c2"), Outcome(TXN, False, 0, "c2")
-
-
-def prepared(*fragments: object) -> ShardReplica:
-    """Returns a leader on which TXN is prepared."""
-    shard = ShardReplica()
-    shard.receive(execute(TXN, *(fragments or (update(1, -10),))))  # type: ignore[arg-type]
-    shard.apply()
-    assert len(shard.host.said(Voted)) == 1
-    return shard
 
 
 # -- the vote

@@ -75,11 +75,12 @@ class Twins:
         return [sorted(map(repr, shard.engine.read(everything, ts).rows)) for ts in range(2, self.ts + 2)]
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_spills_change_no_answer_and_no_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spilling, "KEPT_ROWS", seed % 2)
-    monkeypatch.setattr(spilling, "SPILL_ROWS", seed // 2 % 2)
-    twins = Twins(random.Random(seed))
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", [*range(8), *(pytest.param(each, marks=pytest.mark.long) for each in range(8, 30))])
+def test_spills_change_no_answer_and_no_snapshot(seed: int, offset: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spilling, "KEPT_ROWS", offset % 2)
+    monkeypatch.setattr(spilling, "SPILL_ROWS", offset // 2 % 2)
+    twins = Twins(random.Random(seed + offset))
     for number in range(1, 9):
         twins.transaction(new_id(number, "c1"))
     assert twins.snapshots(twins.shards[0]) == twins.snapshots(twins.shards[1])

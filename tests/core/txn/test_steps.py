@@ -5,6 +5,7 @@ from __future__ import annotations
 from nodes.core.txn import steps
 from nodes.core.txn.messages import FAILED, TIMED_OUT, WOUNDED, Decide, Decided, Finished, InDoubt, Outcome, Refused
 from nodes.core.txn.recovery import FIRST_QUESTION_TICKS
+from tests.core.txn.fake_gateway import ONE, TXN, Gateway
 from tests.core.txn.scene import (
     GATEWAY_NODE,
     CoordinatorReplica,
@@ -14,7 +15,6 @@ from tests.core.txn.scene import (
     one_shard,
     update,
 )
-from tests.core.txn.test_attempt import ONE, TXN, Gateway
 
 OLD, YOUNG = new_id(1), new_id(3)
 

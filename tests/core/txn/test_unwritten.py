@@ -19,12 +19,11 @@ from nodes.core.txn.unwritten import MOST_IMAGES
 from nodes.errors import ErrorInfo, ReplicaStopped
 from nodes.helpers.tasks import decode_rows
 from nodes.sql.schema import Image
+from tests.core.txn.random_tables import Drawn
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, new_id, select
 from tests.core.txn.sql_shard import SqlShard
-from tests.core.txn.test_locks_cover import Drawn
 from tests.storage.bank import apply
 
-TABLES = 60
 TRANSFER = [Image(2, [1], 10, [1, 70, None])]
 
 
@@ -61,10 +60,11 @@ def summary(found: Evaluation) -> str:
     return repr((found.error, found.rows, found.images))
 
 
-def test_an_evaluation_finds_what_was_applied() -> None:
-    rng = random.Random()
+@pytest.mark.parametrize("tables", [15, pytest.param(60, marks=[pytest.mark.long, pytest.mark.fuzz])])
+def test_an_evaluation_finds_what_was_applied(seed: int, tables: int) -> None:
+    rng = random.Random(seed)
     kept = written = 0
-    for number in range(TABLES):
+    for number in range(tables):
         behind = Behind(rng)
         statements = [behind.drawn.statement("2 / " if number % 2 else ""), *behind.drawn.writes()]
         for write in behind.drawn.writes():
@@ -75,7 +75,7 @@ def test_an_evaluation_finds_what_was_applied() -> None:
             assert ours == reference, f"{behind.drawn.table.sql}: {sql} after {write}"
             kept += behind.is_behind
             written += was_behind and not behind.is_behind
-    assert min(kept, written) > TABLES, f"{kept} evaluations needed no flush, and {written} needed one"
+    assert min(kept, written) > tables, f"{kept} evaluations needed no flush, and {written} needed one"
 
 
 # -- flushing

@@ -13,10 +13,10 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from tests.e2e.cluster import kept_if_failed
-from tests.e2e.containers import wait_until
 from tests.e2e.drill.faults import FAULTS, Fault
 from tests.e2e.drill.site import Site, running
+from tests.support.cluster import kept_if_failed
+from tests.support.containers import wait_until
 
 LIMITS_S = {"alert": 15, "baseline": 60}
 RECOVERY_S, REST_S = 360, 20

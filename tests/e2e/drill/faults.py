@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple
 
-from tests.e2e import small_disk
-from tests.e2e.cluster import tied_to_us
 from tests.e2e.drill.site import ADD, Site
+from tests.support import small_disk
+from tests.support.processes import tied_to_us
 
 SYNC_DELAY_US, HELD_S, TRIES = 300_000, 60, 100
 
@@ -61,7 +61,7 @@ def full_disk(site: Site) -> Iterator[str]:
 @contextmanager
 def held_lock(site: Site) -> Iterator[str]:
     """Locks 20 accounts, so that the load runs into one of them at once."""
-    with site.cluster.client() as client, client.transaction() as txn, ThreadPoolExecutor(1) as thread:
+    with site.cluster.client(timeout=10.0) as client, client.transaction() as txn, ThreadPoolExecutor(1) as thread:
 
         def hold() -> None:
             for _ in range(HELD_S // 5):

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from nodes.errors import StoreError
-from tests.e2e import small_disk
-from tests.e2e.admin import AdminDoor
-from tests.e2e.cluster import LocalCluster
-from tests.e2e.rest import Door
-from tests.e2e.web import WebServer
+from tests.support import small_disk
+from tests.support.admin import AdminDoor
+from tests.support.cluster import LocalCluster
+from tests.support.rest import Door
+from tests.support.web import WebServer
 from txstore.config.home import Home
 
 ACCOUNTS, BALANCE, CLIENTS, PER_S = 1_000, 1_000_000, 8, 200
@@ -52,8 +52,8 @@ class Site:
 
     def work(self) -> None:
         """Sends one client's share of PER_S transfers a second, and some reads."""
-        rng, due = random.Random(), time.monotonic()
-        with self.cluster.client() as client:
+        rng, due = random.Random(threading.current_thread().name), time.monotonic()
+        with self.cluster.client(timeout=10.0) as client:
             while not self.is_over.wait(due - time.monotonic()):
                 due = max(due + rng.expovariate(PER_S / CLIENTS), time.monotonic() - 1)
                 source, target = rng.sample(range(ACCOUNTS), 2)
@@ -74,7 +74,7 @@ def running(directory: Path) -> Iterator[Site]:
         stack.callback(web.stop)
         cluster.start_all()
         cluster.wait_ready()
-        with cluster.client() as client:
+        with cluster.client(timeout=10.0) as client:
             client.execute(TABLE)
             rows = ", ".join(f"({id}, {BALANCE})" for id in range(ACCOUNTS))
             client.execute(f"INSERT INTO accounts (id, balance) VALUES {rows}")

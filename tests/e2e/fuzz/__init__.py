@@ -1,1 +1,1 @@
-"""Configures schemathesis, with which tests/e2e/test_fuzz.py fuzzes the API from its OpenAPI document."""
+"""Configures schemathesis, with which tests/e2e/rest/test_fuzz.py fuzzes the API from its OpenAPI document."""

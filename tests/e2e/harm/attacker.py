@@ -43,7 +43,7 @@ class Attacker:
         self.orders = orders
         self.source = f"127.0.1.{orders.number + 1}"
         self.table = f"mine{orders.number}"  # only writers have such a table
-        self.random = Random()
+        self.random = Random(orders.number)
         self.told: Counter[str] = Counter()
         self.is_waiting = False  # for the answer to a request
         self.held: list[socket.socket] = []

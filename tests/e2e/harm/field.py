@@ -12,12 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.cluster import LocalCluster, descendants
 from tests.e2e.harm.attack import READER, WRITER
 from tests.e2e.harm.others import ACCOUNTS, START
-from tests.e2e.rest import Door
 from tests.e2e.soak import pss_mb
-from tests.e2e.web import WebServer
+from tests.support.cluster import LocalCluster
+from tests.support.processes import descendants
+from tests.support.rest import Door
+from tests.support.web import WebServer
 
 READERS, WRITERS, STRANGERS = 8, 8, 16
 GOODS, MINE = 10_000, 1_200

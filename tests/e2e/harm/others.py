@@ -13,8 +13,8 @@ import time
 from dataclasses import dataclass, field
 from random import Random
 
-from tests.e2e.rest import PATH, statement, transfer
-from tests.e2e.web import RestClient, RestError
+from tests.support.rest import PATH, statement, transfer
+from tests.support.web import RestClient, RestError
 
 ACCOUNTS, START = 100, 1_000_000
 EVERY_S = 0.05
@@ -86,7 +86,7 @@ class Others:
             thread.join()
 
     def _work(self, kind: str, client: RestClient) -> None:
-        random = Random()
+        random = Random(kind)
         while not self._ending.is_set():
             at = self._under_way[kind] = time.monotonic()
             refused = ask(client, kind, random)

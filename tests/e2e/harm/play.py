@@ -10,12 +10,13 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 
-from tests.e2e.cluster import ROOT, tied_to_us
 from tests.e2e.harm.attack import READER, STRANGER, WRITER, Attack
 from tests.e2e.harm.attacker import Orders
 from tests.e2e.harm.attacking import READY
 from tests.e2e.harm.field import READERS, STRANGERS, WRITERS, Field
 from tests.e2e.harm.others import KINDS, Figures, Others, figures
+from tests.support.cluster import ROOT
+from tests.support.processes import tied_to_us
 
 MOST_P99_MS = 250.0
 LANES = 4  # attacks that one attacker tries at once, when all are tried

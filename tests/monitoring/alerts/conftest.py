@@ -15,8 +15,8 @@ from django.utils import timezone
 from monitoring.alerts import dispatch, notify
 from monitoring.checks import record
 from monitoring.checks.verdicts import Sample
-from tests.e2e.cluster import free_ports
-from tests.receiver import Receiver, receiving
+from tests.support.cluster import free_ports
+from tests.support.receiver import Receiver, receiving
 from txstore.config import environment
 
 

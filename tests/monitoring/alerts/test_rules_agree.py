@@ -19,8 +19,8 @@ from monitoring.metrics.scrape import of_status
 from monitoring.metrics.window import Window
 from nodes.metrics.definitions import METRICS
 from nodes.metrics.samples import BUCKETS, Sample, sample, with_label
-from tests.monitoring.cluster import group, node, status
-from tests.tidy import ROOT
+from tests.support.statuses import group, node, status
+from tests.support.tidy import ROOT
 
 STEP_S, STEPS, FAULTY_STEPS = 5, 80, 25
 

@@ -15,7 +15,7 @@ from monitoring.models import CheckResult, SelfCheck
 from monitoring.selfcheck import verdict
 from monitoring.selfcheck.run import WORKLOADS, Finding
 from nodes.errors import Unavailable
-from tests.receiver import Receiver, receiving
+from tests.support.receiver import Receiver, receiving
 
 pytestmark = pytest.mark.django_db
 CYCLE = "G2-item: transactions did not see each other's writes"

@@ -1,0 +1,1 @@
+"""Tests the admin in a browser."""

@@ -1,0 +1,140 @@
+"""Computes over one snapshot with Parquet files and on real Celery workers. `make analytics` runs Spark too."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from uuid import uuid4
+
+import pyarrow.parquet as pq
+import pytest
+
+from nodes.client import Cluster
+from nodes.errors import BadRequest, LockLost
+from tests.support.cluster import ROOT, LocalCluster
+from tests.support.docs import DOCS, examples
+from tests.support.waiting import TIMEOUT_S
+from tests.support.web import WebServer
+from txstore.mapreduce import table, work
+
+NUMBERS = range(200)
+
+
+class Site:
+    """Runs programs and one worker at a time on the cluster's home. It needs no web server."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.front = WebServer(cluster)
+        self.front.prepare()
+        self.worker = self.front.start_worker()
+        self._environment = {**os.environ, "TXSTORE_HOME": str(cluster.directory)}
+
+    @contextmanager
+    def started(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+        command, pipe = [sys.executable, *arguments], subprocess.PIPE
+        with subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=pipe, stderr=pipe, text=True) as program:
+            try:
+                yield program
+            finally:
+                program.kill()
+
+    def run(self, *arguments: str) -> tuple[str, str]:
+        """Returns the standard output and the standard error."""
+        with self.started(*arguments) as program:
+            return program.communicate(timeout=TIMEOUT_S)
+
+
+@pytest.fixture(scope="module")
+def client(local_cluster: LocalCluster) -> Iterator[Cluster]:
+    with local_cluster.client() as client:
+        client.execute("CREATE TABLE numbers (id INT PRIMARY KEY)")
+        client.load("numbers", [{"id": id} for id in NUMBERS])
+        yield client
+
+
+@pytest.fixture(scope="module")
+def site(local_cluster: LocalCluster, client: Cluster) -> Iterator[Site]:
+    site = Site(local_cluster)
+    yield site
+    site.front.stop()
+
+
+@pytest.fixture
+def job(client: Cluster) -> Iterator[str]:
+    """Creates a job with a task for s1, which no caller sends."""
+    id, ts = uuid4().hex, client.query("SELECT count(*) FROM numbers").session_token
+    definition = table.Definition(
+        "SELECT id, '' FROM numbers WHERE id < 9", [], "tests.e2e.data.mapped.refuse", "operator.add", ts
+    )
+    table.create(client, id, ["s1"], definition)
+    yield id
+    table.delete(client, id)
+
+
+@pytest.mark.long
+def test_the_ways_of_the_example_agree_while_transfers_run(site: Site, tmp_path: Path) -> None:
+    (command, shown), _ = examples(DOCS / "examples" / "analytics" / "README.md", "sh")
+    assert site.run(*command.split()[1:], "--parquet", str(tmp_path)) == (shown, "")
+    parts = [pq.read_table(file)["id"].to_pylist() for file in tmp_path.iterdir()]
+    assert [len(part) > 0 for part in parts] == [True] * 6
+    assert sorted(id for part in parts for id in part) == list(range(10_000))
+    ((code, shown),) = examples(DOCS / "mapreduce.md", "python")
+    assert site.run("-c", code) == (shown, "")
+
+
+def test_the_command_unloads_one_shard(site: Site, client: Cluster, tmp_path: Path) -> None:
+    site.front.manage("unload", "numbers", str(tmp_path / "s2.parquet"), "--shard", "s2", timeout=TIMEOUT_S)
+    ids = pq.read_table(tmp_path / "s2.parquet")["id"].to_pylist()
+    assert ids == [id for (id,) in client.stream("SELECT id FROM numbers", shard="s2")]
+    assert 0 < len(ids) < len(NUMBERS)
+
+
+def test_a_task_runs_again_on_the_same_snapshot_when_its_worker_is_killed(
+    site: Site, client: Cluster, tmp_path: Path
+) -> None:
+    with site.started("-m", "tests.e2e.data.mapped", "die_once", str(tmp_path / "died")) as caller:
+        assert site.worker.wait(TIMEOUT_S) == -signal.SIGKILL
+        client.execute("INSERT INTO numbers SELECT generate_series(1000, 1100)")
+        site.worker = site.front.start_worker()
+        said = caller.communicate(timeout=TIMEOUT_S)
+    client.execute("DELETE FROM numbers WHERE id >= 1000")
+    assert said == (f"{[(0, sum(NUMBERS[::2])), (1, sum(NUMBERS[1::2]))]} (0, 0.0) ({len(NUMBERS)}, 1.0)\n", "")
+    assert client.query("SELECT count(*) FROM txstore_map_tasks")[0] == [0]
+
+
+@pytest.mark.long
+def test_an_exception_in_the_map_function_fails_the_job(site: Site) -> None:
+    printed, errors = site.run("-m", "tests.e2e.data.mapped", "refuse", "not this one")
+    assert printed == ""
+    assert "JobFailed: the task for s" in errors
+    assert errors.endswith(" failed: ValueError: not this one\n")
+
+
+def test_a_task_that_arrives_again_or_after_its_job_does_nothing(client: Cluster, job: str) -> None:
+    for each in (job, job, "ended"):
+        work.attempt(client, each, "s1", ttl=60)
+    done = "SELECT attempts, result IS NOT NULL FROM txstore_map_tasks WHERE job = $1"
+    assert client.query(done, [job])[:] == [[1, True]]
+
+
+def test_a_worker_that_has_lost_its_task_stores_nothing_and_attempts_are_limited(client: Cluster, job: str) -> None:
+    for _ in range(work.MOST_ATTEMPTS):
+        with client.lock(table.lock_name(job, "s1"), ttl=60) as lock:
+            (task := table.Task(client, job, "s1", lock)).begin()
+        with pytest.raises(LockLost):
+            task.finish({})
+    work.attempt(client, job, "s1", ttl=60)
+    (state,) = table.states(client, job)
+    assert not state.is_done
+    assert "begun 5 times" in str(state.error)
+
+
+def test_a_user_cannot_choose_the_code_that_workers_run(client: Cluster, job: str) -> None:
+    for sql in ("UPDATE txstore_map_tasks SET definition = ''", "DROP TABLE txstore_map_tasks"):
+        with pytest.raises(BadRequest, match="permission denied"):
+            client.on_behalf_of(7).execute(sql)

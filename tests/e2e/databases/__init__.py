@@ -1,0 +1,1 @@
+"""Tests transactions over PostgreSQL databases."""

@@ -1,0 +1,364 @@
+"""Defines the cases of test_atomic.py. Run one with `python -m tests.e2e.databases.atomic_cases NAME JSON`.
+
+Each case runs in its own process, as a separate Django project. Its databases are `left`, `right`, and `bare`, whose
+server does not allow prepared transactions.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import pytest
+
+from tests.support.atomic_worker import DATABASES, configure
+from tests.support.waiting import TIMEOUT_S, eventually
+
+BOTH = list(DATABASES)
+
+
+def move(id: str, amount: int = 1, aliases: tuple[str, ...] = DATABASES) -> None:
+    from django.db import connections
+
+    for alias, change in zip(aliases, (-amount, amount), strict=False):
+        with connections[alias].cursor() as cursor:
+            cursor.execute("INSERT INTO moves VALUES (%s)", [id])
+            cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = 200", [change])
+
+
+def seen(id: str) -> list[bool]:
+    """Returns whether each database, and then the store, contains the move."""
+    from django.db import connections
+
+    from txstore.client import cluster
+
+    found = []
+    for alias in DATABASES:
+        with connections[alias].cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM moves WHERE id = %s", [id])
+            found.append(cursor.fetchone()[0] == 1)
+    return [*found, len(cluster().query("SELECT id FROM moves WHERE id = $1", [id])) == 1]
+
+
+def refused(words: str, work: Callable[[], object]) -> None:
+    """Asserts that `work` raises an error that contains `words`."""
+    with pytest.raises(Exception, match=re.escape(words)):
+        work()
+
+
+def in_store(id: str) -> None:
+    from txstore.transactional import current
+
+    current().execute("INSERT INTO moves (id) VALUES ($1)", [id])
+
+
+def all_take_part() -> None:
+    from django.db import transaction
+
+    from txstore.atomic import distributed_atomic
+    from txstore.transactional import on_commit
+
+    told: list[list[bool]] = []
+
+    @distributed_atomic(using=BOTH)
+    def work() -> int:
+        transaction.on_commit(lambda: told.append(seen("all")), using="right")
+        on_commit(lambda: told.append(seen("all")))
+        move("all")
+        in_store("all")
+        return 7
+
+    assert work() == 7
+    assert told == [[True] * 3] * 2
+
+
+def the_trace_shows_what_the_databases_did() -> None:
+    from txstore.atomic import distributed_atomic
+    from txstore.atomic.decisions import prefix
+    from txstore.client import cluster
+    from txstore.transactional import current
+
+    def decisions() -> set[tuple[object, ...]]:
+        rows = cluster().query("SELECT id, part FROM txstore_decisions WHERE database <> 'veto'")
+        return {tuple(row) for row in rows}
+
+    prefix(cluster())  # creates the table, if this case is the first
+    of_other_cases = decisions()
+    with distributed_atomic(using=BOTH):
+        move("traced")
+        in_store("traced")
+        id = current().id
+    wanted = {(alias, step) for alias in BOTH for step in ("prepared", "committed")}
+    eventually(lambda: wanted <= {(step.group, step.step) for step in cluster().trace(id).steps})
+    assert decisions() <= of_other_cases
+
+
+def one_database_and_the_store() -> None:
+    from txstore.atomic import distributed_atomic
+
+    with distributed_atomic(using=BOTH):
+        move("one", aliases=("left",))
+        in_store("one")
+    assert seen("one") == [True, False, True]
+
+
+def the_store_alone() -> None:
+    from txstore.atomic import distributed_atomic
+
+    with distributed_atomic(using=BOTH):
+        in_store("alone")
+    assert seen("alone") == [False, False, True]
+
+
+def an_exception_undoes_all() -> None:
+    from django.db import transaction
+
+    from txstore.atomic import distributed_atomic
+
+    def work() -> None:
+        with distributed_atomic(using=BOTH):
+            transaction.on_commit(lambda: print("on_commit was called"), using="left")
+            move("undone")
+            in_store("undone")
+            raise ValueError("enough")
+
+    refused("enough", work)
+    assert seen("undone") == [False] * 3
+
+
+def an_inner_block_undoes_only_its_own_changes() -> None:
+    from txstore.atomic import distributed_atomic
+
+    def inner() -> None:
+        with distributed_atomic(using=BOTH):
+            move("inner")
+            in_store("inner")
+            raise ValueError("enough")
+
+    with distributed_atomic(using=BOTH):
+        refused("enough", inner)
+        move("outer")
+        in_store("outer")
+        refused("enough", inner)
+    assert seen("outer") == [True] * 3
+    assert seen("inner") == [False] * 3
+
+
+def an_inner_block_with_a_caught_error_is_undone_everywhere() -> None:
+    """Like Django's `atomic` in one database, the block rolls back without raising."""
+    from django.db import IntegrityError, connections, transaction
+
+    from txstore.atomic import distributed_atomic
+
+    with distributed_atomic(using=BOTH):
+        move("kept")
+        in_store("kept")
+        with distributed_atomic(using=BOTH):
+            move("caught")
+            in_store("caught")
+            with pytest.raises(IntegrityError), transaction.atomic("left", savepoint=False):  # as in Model.save
+                connections["left"].cursor().execute("INSERT INTO moves VALUES ('kept')")
+    assert seen("kept") == [True] * 3
+    assert seen("caught") == [False] * 3
+
+
+def one_database_is_not_prepared() -> None:
+    from txstore.atomic import coordinator, distributed_atomic
+
+    coordinator._decide = None  # type: ignore[assignment]
+    with distributed_atomic(using=BOTH):
+        move("single", aliases=("right",))
+    assert seen("single") == [False, True, False]
+
+
+def unsupported_uses_are_refused() -> None:
+    from django.db import connections, transaction
+
+    from txstore.atomic import distributed_atomic
+    from txstore.transactional import transactional
+
+    def within(work: Callable[[], object], *aliases: str) -> Callable[[], object]:
+        return distributed_atomic(using=aliases or BOTH)(work)
+
+    with transaction.atomic("left"):
+        refused("Leave out the outer atomic()", within(lambda: move("x")))
+    refused("is not PostgreSQL", within(lambda: None, "left", "lite"))
+    refused("doesn't exist", within(lambda: None, "left", "nowhere"))
+    refused("must name right", within(within(lambda: None), "left"))
+    refused("Let distributed_atomic be the outer one", transactional(within(lambda: move("x"))))
+    for sql in ("COMMIT", "/* at last */ COMMIT", "-- at last\nCOMMIT", "; COMMIT"):
+        refused("commits all databases together", within(lambda sql=sql: connections["left"].cursor().execute(sql)))
+    for end in ("COMMIT", "COMMIT; BEGIN", "END AND CHAIN", "ROLLBACK; BEGIN", "ROLLBACK AND CHAIN"):
+        several = within(lambda end=end: connections["left"].cursor().execute(f"SELECT 1; {end}"))
+        refused("has ended the transaction of the database left", several)
+    with distributed_atomic(using=BOTH):
+        for cursor in (connections["left"].cursor(), connections["left"].chunked_cursor()):
+            with cursor:
+                cursor.execute("SELECT '; COMMIT'")
+                assert cursor.fetchall() == [("; COMMIT",)]
+    connections["left"].set_autocommit(False)
+    refused("autocommit is off", within(lambda: None))
+    connections["left"].set_autocommit(True)
+    refused("max_prepared_transactions = 100", within(lambda: move("x", aliases=("left", "bare")), "left", "bare"))
+    assert seen("x") == [False] * 3
+
+
+def lock(alias: str, id: int) -> None:
+    from django.db import connections
+
+    with connections[alias].cursor() as cursor:
+        cursor.execute("UPDATE accounts SET balance = balance + 1 WHERE id = %s", [id])
+
+
+def a_deadlock_between_databases_ends() -> None:
+    """Each thread holds the lock that the other needs. The younger transaction is retried."""
+    from django.db import connections
+
+    from txstore.atomic import distributed_atomic
+
+    both_hold = threading.Barrier(2)
+    calls: list[str] = []
+
+    @distributed_atomic(using=BOTH)
+    def work(first: str, second: str) -> None:
+        calls.append(first)
+        lock(first, 150)
+        if len(calls) <= 2:
+            both_hold.wait(TIMEOUT_S)
+        lock(second, 150)
+
+    def in_thread(*aliases: str) -> None:
+        try:
+            work(*aliases)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(2) as pool:
+        for done in [pool.submit(in_thread, "left", "right"), pool.submit(in_thread, "right", "left")]:
+            done.result()
+    assert len(calls) == 3, calls
+
+
+def a_block_in_a_deadlock_raises() -> None:
+    """The older transaction continues, and the younger block raises because it cannot be retried."""
+    from django.db import connections, transaction
+
+    from txstore.atomic import distributed_atomic
+
+    has_begun, others_hold = threading.Event(), threading.Event()
+
+    def older() -> None:
+        try:
+            with distributed_atomic(using=BOTH):
+                lock("left", 151)
+                has_begun.set()
+                others_hold.wait(TIMEOUT_S)
+                lock("right", 151)
+        finally:
+            connections.close_all()
+
+    def younger() -> None:
+        with distributed_atomic(using=BOTH):
+            lock("right", 151)
+            others_hold.set()
+            lock("left", 151)
+
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(older)
+        has_begun.wait(TIMEOUT_S)
+        refused("deadlock detected between databases", younger)
+        done.result()
+    assert not transaction.get_connection("left").in_atomic_block
+
+
+def keep_moving(number: int, enough: threading.Event) -> None:
+    """Moves money between this thread's own accounts in both databases."""
+    from django.db import connections
+
+    from txstore.atomic import distributed_atomic
+
+    rng = random.Random(number)
+    try:
+        while not enough.is_set():
+            with distributed_atomic(using=BOTH):
+                for alias, change in zip(DATABASES, rng.choice([(-1, 1), (1, -1)]), strict=True):
+                    with connections[alias].cursor() as cursor:
+                        sql = "UPDATE accounts SET balance = balance + %s WHERE id = %s"
+                        cursor.execute(sql, [change, 160 + number])
+    finally:
+        connections.close_all()
+
+
+def total() -> int:
+    from django.db import connections
+
+    found = 0
+    for alias in DATABASES:
+        with connections[alias].cursor() as cursor:
+            cursor.execute("SELECT sum(balance) FROM accounts")
+            found += cursor.fetchone()[0]
+    return found
+
+
+def a_snapshot_shows_each_move_in_all_databases_or_in_none() -> None:
+    from txstore.atomic import distributed_snapshot
+
+    seen = distributed_snapshot(using=BOTH)(total)
+    expected, enough = seen(), threading.Event()
+    with ThreadPoolExecutor(4) as pool:
+        moving = [pool.submit(keep_moving, number, enough) for number in range(4)]
+        try:
+            snapshots = torn = 0
+            while snapshots < 20 or not torn:  # a plain read must see a torn sum, or this case could not fail
+                assert seen() == expected
+                snapshots += 1
+                torn += any(total() != expected for _ in range(20))
+                for ended in filter(Future.done, moving):
+                    ended.result()  # a thread that ends before it is stopped has failed
+        finally:
+            enough.set()
+        for done in moving:
+            done.result()
+
+
+def a_snapshot_takes_two_aliases_of_one_database() -> None:
+    from django.db import connections
+
+    from txstore.atomic import distributed_snapshot
+
+    connections.settings["again"] = connections.settings["left"]
+    assert distributed_snapshot(using=["left", "again", "right"])(total)() > 0
+
+
+def a_snapshot_only_reads() -> None:
+    from django.db import InternalError, transaction
+
+    from txstore.atomic import distributed_snapshot
+
+    def writes() -> None:
+        with distributed_snapshot(using=BOTH):
+            lock("left", 1)
+
+    with pytest.raises(InternalError, match="read-only"):
+        writes()
+    with transaction.atomic("left"):
+        refused("Leave out the outer atomic()", distributed_snapshot(using=BOTH)(total))
+
+
+CASES = [
+    all_take_part, the_trace_shows_what_the_databases_did, one_database_and_the_store, the_store_alone,
+    an_exception_undoes_all, an_inner_block_undoes_only_its_own_changes,
+    an_inner_block_with_a_caught_error_is_undone_everywhere, one_database_is_not_prepared,
+    unsupported_uses_are_refused, a_deadlock_between_databases_ends, a_block_in_a_deadlock_raises,
+    a_snapshot_shows_each_move_in_all_databases_or_in_none, a_snapshot_only_reads,
+    a_snapshot_takes_two_aliases_of_one_database,
+]  # fmt: skip
+
+if __name__ == "__main__":
+    configure(**json.loads(sys.argv[2]))
+    next(case for case in CASES if case.__name__ == sys.argv[1])()

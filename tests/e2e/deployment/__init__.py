@@ -1,0 +1,1 @@
+"""Tests the ways to install, start and upgrade txstore."""

@@ -1,0 +1,90 @@
+"""Checks that compiled nodes behave like their sources, and that compiled code is only used with the same sources."""
+
+from __future__ import annotations
+
+import ast
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from nodes import compiled
+from nodes.compile import _modules
+from nodes.core.raft import replica
+from tests.support.tidy import ROOT
+
+INTERPRETED = {"TXSTORE_INTERPRETED": "1"}
+WHERE = "from nodes.core.raft import replica; print(replica.__file__)"
+CORES = ["tests/core", "tests/contract", "tests/wire"]
+
+
+def run(*arguments: str, root: Path = ROOT, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Runs a separate Python process, as a node is."""
+    command, surroundings = [sys.executable, *arguments], {**os.environ, **variables}
+    return subprocess.run(command, cwd=root, env=surroundings, capture_output=True, text=True)
+
+
+@pytest.fixture(scope="module")
+def copy() -> Path:
+    """Compiles the nodes, unless `make test-long` already has."""
+    made = run("-m", "nodes.compile")
+    assert made.returncode == 0, made.stderr
+    return compiled.place()
+
+
+@pytest.mark.long
+def test_nodes_run_compiled_code_unless_that_is_turned_off(copy: Path) -> None:
+    assert run("-c", WHERE).stdout.startswith(f"{copy}/core/raft/replica.cpython")
+    assert run("-c", WHERE, **INTERPRETED).stdout == f"{ROOT}/nodes/core/raft/replica.py\n"
+    assert replica.__file__ == f"{ROOT}/nodes/core/raft/replica.py", "tests import what can be patched"
+
+
+@pytest.mark.long
+def test_compiled_code_is_ignored_when_the_sources_change(copy: Path, tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "build").symlink_to(ROOT / "build")
+    assert run("-c", WHERE, root=tmp_path).stdout.startswith(f"{tmp_path}/build/nodes/{copy.name}/")
+    with (tmp_path / "nodes/core/raft/log.py").open("a") as source:
+        source.write("\n")
+    assert run("-c", WHERE, root=tmp_path).stdout == f"{tmp_path}/nodes/core/raft/replica.py\n"
+
+
+@pytest.mark.long
+def test_machine_code_passes_the_tests_of_the_cores(copy: Path) -> None:
+    told = run("-m", "pytest", "-p", "tests.support.compiled", "-m", "not long", *CORES)
+    assert told.returncode == 0, told.stdout
+    assert f"nodes: {copy}\n" in told.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+def test_compiled_nodes_pass_the_tests_of_transactions_and_of_the_protocol(copy: Path) -> None:
+    """`make test` runs these on interpreted nodes."""
+    told = run("-m", "pytest", "-m", "not long", "tests/e2e/transactions", "tests/pgwire/test_against_postgres.py")
+    assert told.returncode == 0, told.stdout
+
+
+def test_no_compiled_coroutine_is_suspended_while_it_handles_an_exception() -> None:
+    found = [
+        f"{module}:{inner.lineno}"
+        for module in _modules()
+        for node in ast.walk(ast.parse(module.read_text()))
+        if isinstance(node, ast.Try)
+        for part in (*node.handlers, *node.finalbody)
+        for inner in ast.walk(part)
+        if isinstance(inner, ast.Await | ast.AsyncFor | ast.AsyncWith | ast.Yield | ast.YieldFrom)
+    ]
+    assert _modules()
+    assert found == [], "leave the handler first; nodes/compile.py says why"
+
+
+def test_a_missing_compiler_is_reported_and_nothing_changes(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
+    told = run("-m", "nodes.compile", root=tmp_path, PATH=str(tmp_path))
+    assert told.returncode == 2
+    assert "there is no gcc" in told.stderr
+    assert "apt-get install gcc python3-dev" in told.stderr
+    assert not (tmp_path / "build").exists()

@@ -1,0 +1,128 @@
+"""Tests `up` as users run it: its refusals, its output, restarts, and that it leaves no processes behind."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import ROOT
+from tests.support.processes import is_alive
+from tests.support.rest import Door
+from tests.support.up import Up, node_pid, ports, processes_of
+from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.config.home import Home
+from txstore.machine.up import is_free
+
+
+@pytest.fixture
+def home(tmp_path) -> Home:
+    return Home(tmp_path / "home")
+
+
+@pytest.fixture
+def start(home) -> Iterator[type[Up]]:
+    started: list[Up] = []
+
+    def start_up(**variables: str) -> Up:
+        started.append(Up(home, **{**ports(), **variables}))
+        return started[-1]
+
+    yield start_up
+    for up in started:
+        up.process.kill()
+        up.process.wait()
+
+
+def wait_for_line(log: Path, words: str) -> None:
+    eventually(lambda: log.exists() and words in log.read_text())
+
+
+def wait_for_web(variables: dict[str, str]) -> None:
+    """Waits until the web server's port is in use."""
+    eventually(lambda: not is_free(int(variables["TXSTORE_WEB_PORT"])))
+
+
+def test_an_invalid_setting_exits_with_2_and_creates_nothing(home, start):
+    up = start(TXSTORE_NODES="2")
+    assert up.process.wait(TIMEOUT_S) == 2
+    assert "TXSTORE_REPLICAS is 3, but there are only 2 nodes" in up.said()
+    assert not home.path.exists()
+
+
+@pytest.mark.long
+def test_kill_9_leaves_nothing_and_the_home_is_free_at_once(home, start):
+    variables = ports()
+    first = start(**variables)
+    wait_for_web(variables)
+    wait_for_line(home.log_file("worker"), "celery@")
+    before = first.pids()
+    assert len(before) >= 4
+    first.process.kill()
+    first.process.wait()
+    eventually(lambda: not any(is_alive(pid) for pid in before) and not first.pids())
+    second = start(**variables)
+    eventually(lambda: len(second.pids()) >= 4 or second.process.poll() is not None)
+    assert second.process.poll() is None, second.said()
+    third = subprocess.run(
+        [sys.executable, str(ROOT / "manage.py"), "up"],
+        env={**os.environ, "TXSTORE_HOME": str(home.path), **variables},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    assert third.returncode == 2
+    assert f"as process {second.process.pid}." in third.stderr
+    assert second.end(signal.SIGTERM) == 0
+    assert second.pids() == []
+
+
+@pytest.mark.long
+def test_up_ends_with_the_make_that_started_it(home, tmp_path):
+    up = [sys.executable, str(ROOT / "manage.py"), "up", "--with-parent"]
+    makefile = tmp_path / "Makefile"
+    makefile.write_text(f"up:\n\t@{shlex.join(up)}\n")
+    variables = ports()
+    environment = {**os.environ, "TXSTORE_HOME": str(home.path), **variables}
+    make = subprocess.Popen(["make", "-f", str(makefile)], env=environment, stdout=subprocess.DEVNULL)
+    try:
+        wait_for_web(variables)
+    finally:
+        make.kill()
+        make.wait()
+    eventually(lambda: processes_of(home) == [])
+
+
+@pytest.mark.long
+def test_up_prints_a_working_command_restarts_nodes_and_runs_again(home, start):
+    variables = ports()
+    first = start(**variables)
+    first.wait_ready()
+    curl = re.search(r"^ *(curl .*)$", first.said(), re.MULTILINE)[1]
+    answer = json.loads(subprocess.run(["sh", "-c", curl], capture_output=True, check=True, timeout=TIMEOUT_S).stdout)
+    assert len(answer["nodes"]) == 3
+    psql = re.search(r"^ *(PGPASSWORD=.*)$", first.said(), re.MULTILINE)[1]
+    assert subprocess.check_output(["sh", "-c", f"{psql} -Atc 'SELECT 6 * 7'"], timeout=TIMEOUT_S) == b"42\n"
+    door = Door(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", home.api_token())
+    eventually(lambda: door.ask("GET", "/api/v1/health").body["state"] == "ok")
+    killed = node_pid(home, 2)
+    os.kill(killed, signal.SIGKILL)
+    eventually(lambda: node_pid(home, 2) not in (0, killed))
+    wait_for_line(home.log_file("worker"), "node_answers n2: ok -> warn: n2 restarted (boot 2)")
+    wait_for_line(home.log_file("worker"), "node_answers n2: warn -> ok: n2 answers")
+    assert first.end(signal.SIGINT) == 0
+    assert first.pids() == []
+    assert not any(node_pid(home, node) for node in (1, 2, 3))
+    second = start(**variables)
+    second.wait_ready()
+    assert second.end(signal.SIGINT) == 0
+    assert second.pids() == []

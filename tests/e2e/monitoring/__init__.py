@@ -1,0 +1,1 @@
+"""Tests health checks, metrics, traces and the self-check."""

@@ -1,0 +1,219 @@
+"""Tests Django's own database with real processes, as one SQLite file with many writers and as PostgreSQL 15."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
+from pathlib import Path
+
+import psycopg
+import pytest
+from celery import Celery
+from redis import Redis
+
+from monitoring.checks.rules import CHECKS, WATCH
+from tests.support.admin import AdminDoor
+from tests.support.cluster import ROOT
+from tests.support.redis import redis_server
+from tests.support.rest import Door
+from tests.support.up import Up, end, ports, refuse_bad_logs
+from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.config.home import Home, Shape
+
+pytestmark = pytest.mark.long
+
+# Writes what the web server, worker and beat write, without pauses: check results, sessions, schedules and thinning.
+WRITER = """
+import sys, uuid
+import django
+django.setup()
+from django.contrib.sessions.backends.db import SessionStore
+from django.utils import timezone
+from django_celery_beat.models import PeriodicTask
+from monitoring.checks.record import Run, record, thin
+from monitoring.checks.rules import CHECKS
+from monitoring.checks.verdicts import STATES, Sample
+
+for turn in range(int(sys.argv[1])):
+    for check in CHECKS:
+        samples = [Sample(f"n{node}", STATES[(turn + node) % 4], f"turn {turn}", turn) for node in range(3)]
+        record(Run(uuid.uuid4().hex, check, timezone.now(), 1), samples, 1)
+    session = SessionStore()
+    session["turn"] = turn
+    session.save()
+    PeriodicTask.objects.get(name="Check: canary").save()
+    thin(timezone.now())
+"""
+
+
+def new_home(path: Path) -> Home:
+    """Creates a home with secrets and the broker's folders. Its nodes are never started."""
+    home = Home(path)
+    home.create(Shape(), {node: f"127.0.0.1:{node}" for node in (1, 2, 3)})
+    return home
+
+
+def environment(home: Home, **variables: str) -> dict[str, str]:
+    return {
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "DJANGO_SETTINGS_MODULE": "txstore.settings",
+        "TXSTORE_HOME": str(home.path),
+        **variables,
+    }
+
+
+@pytest.fixture(scope="module")
+def url(request: pytest.FixtureRequest) -> str:
+    """Returns a DATABASE_URL for the tests' PostgreSQL server."""
+    found = dict(part.split("=") for part in request.getfixturevalue("postgres").split())
+    return f"postgres://{found['user']}@{found['host']}:{found['port']}/{found['dbname']}"
+
+
+def database(url: str, name: str) -> str:
+    """Creates a database on that server and returns its URL."""
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    return url.rpartition("/")[0] + f"/{name}"
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_path, kind):
+    home = new_home(tmp_path / "home")
+    known = environment(home, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
+    prepare(known)
+    with reading(home) if kind == "sqlite" else nullcontext():
+        command = [sys.executable, "-c", WRITER, "20"]
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        writers = [subprocess.Popen(command, env=known, **output) for _ in range(4)]
+        said = [writer.communicate()[0].decode() for writer in writers]
+    assert [writer.returncode for writer in writers] == [0] * 4, said
+
+
+@contextmanager
+def reading(home: Home) -> Iterator[None]:
+    """Holds a read transaction open, as a slow page does."""
+    with closing(sqlite3.connect(home.database_file, isolation_level=None)) as connection:
+        connection.execute("BEGIN")
+        connection.execute("SELECT count(*) FROM monitoring_checkresult").fetchone()
+        yield
+
+
+def prepare(known: dict[str, str]) -> None:
+    command = [sys.executable, str(ROOT / "manage.py"), "prepare"]
+    subprocess.run(command, env=known, check=True, timeout=TIMEOUT_S)
+
+
+def cut_off(url: str, name: str, seconds: float) -> None:
+    """Imitates a restart by closing all connections to a database and refusing new ones for a while."""
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+        connection.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", [name])
+        time.sleep(seconds)
+        connection.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+
+
+@pytest.mark.parametrize("pool", ["false", "true"])
+def test_up_keeps_all_django_tables_in_postgresql(url, tmp_path, pool):
+    home, mine = Home(tmp_path / "home"), database(url, f"front_{pool}")
+    variables = ports()
+    up = Up(home, **variables, DATABASE_URL=f"{mine}?pool={pool}")
+    try:
+        up.wait_ready()
+        address = f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}"
+        door, admin = Door(address, home.api_token()), AdminDoor(address)
+        eventually(lambda: door.ask("GET", "/api/v1/health").body["state"] == "ok")
+        admin.log_in(home.admin_password())
+        assert "n1 answers" in admin.get("/admin/monitoring/standing/")
+        with psycopg.connect(mine) as connection:
+            checks = connection.execute("SELECT DISTINCT check_name FROM monitoring_checkresult").fetchall()
+            users = connection.execute("SELECT username FROM auth_user").fetchall()
+        assert {name for (name,) in checks} - {WATCH} == set(CHECKS)
+        assert users == [("admin",)]
+        assert not home.database_file.exists()
+        refuse_bad_logs(home)
+        cut_off(url, f"front_{pool}", seconds=8.0)
+        with psycopg.connect(mine, autocommit=True) as connection:
+            count = "SELECT count(*) FROM monitoring_checkresult"
+            before = connection.execute(count).fetchone()[0]
+            eventually(lambda: connection.execute(count).fetchone()[0] >= before + 2 * len(CHECKS))
+        assert up.process.poll() is None
+        assert "n1 answers" in admin.get("/admin/monitoring/standing/")
+    finally:
+        end(up)
+
+
+@contextmanager
+def worker_and_beat(known: dict[str, str], folder: Path) -> Iterator[dict[str, Path]]:
+    """Runs only the worker and beat, and yields their logs. Neither may exit by itself."""
+    celery = [sys.executable, "-m", "celery", "--app", "txstore.celery"]
+    programs = {"worker": [*celery, "worker", "--pool=threads"], "beat": [*celery, "beat", "--pidfile="]}
+    logs = {name: folder / name for name in programs}
+    running = [start(command, known, logs[name]) for name, command in programs.items()]
+    try:
+        yield logs
+        assert all(process.poll() is None for process in running)
+    finally:
+        for process in running:
+            process.kill()
+            process.wait()
+
+
+def test_worker_and_beat_wait_for_the_migration_and_then_go_on(url, tmp_path):
+    mine = database(url, "late")
+    known = environment(new_home(tmp_path / "home"), DATABASE_URL=mine)
+    with worker_and_beat(known, tmp_path) as logs:
+        for log in logs.values():
+            eventually(lambda log=log: "waiting for Django's database" in log.read_text())
+        prepare(known)
+        with psycopg.connect(mine, autocommit=True) as connection:
+            count = "SELECT count(*) FROM monitoring_checkresult"
+            eventually(lambda: connection.execute(count).fetchone()[0] >= 6)
+        assert not any("Traceback" in log.read_text() for log in logs.values())
+
+
+def test_checks_resume_after_a_redis_outage(url, tmp_path):
+    mine = database(url, "without_redis")
+    with redis_server() as redis, psycopg.connect(mine, autocommit=True) as connection:
+        known = environment(new_home(tmp_path / "home"), DATABASE_URL=mine, TXSTORE_BROKER_URL=redis.url)
+        prepare(known)
+
+        def results() -> int:
+            return int(connection.execute("SELECT count(*) FROM monitoring_checkresult").fetchone()[0])
+
+        with worker_and_beat(known, tmp_path):
+            eventually(lambda: results() >= 6)
+            with Celery(broker=redis.url, set_as_current=False) as app, Redis.from_url(redis.url) as broker:
+                id = app.send_task("monitoring.thin", countdown=3_600).id  # the worker holds it unacknowledged
+                eventually(lambda: id in str(broker.hvals("unacked")))
+            redis.kill()
+            time.sleep(8)
+            redis.start()
+            before = results()
+            eventually(lambda: results() >= before + 12)
+
+
+def start(command: list[str], known: dict[str, str], log: Path) -> subprocess.Popen[bytes]:
+    with log.open("wb") as file:
+        return subprocess.Popen(command, env=known, stdout=file, stderr=file, cwd=ROOT)
+
+
+def test_the_monitoring_tests_also_pass_on_postgresql(url):
+    tests = [str(ROOT / "tests" / name) for name in ("monitoring", "api/test_health.py", "test_database.py")]
+    without_database = f"--ignore={ROOT}/tests/monitoring/alerts/test_rules_agree.py"
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", without_database, *tests]
+    ended = subprocess.run(
+        command,
+        env={**os.environ, "DATABASE_URL": url},
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=280,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stdout[-5_000:]

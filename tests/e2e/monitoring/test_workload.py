@@ -1,0 +1,191 @@
+"""An engineer finds and ends what blocks a real cluster, and sees afterwards which statement and key it was."""
+
+from __future__ import annotations
+
+import http.client
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from nodes.client import Cluster
+from nodes.errors import BadRequest, Forbidden, TransactionAborted
+from nodes.workload import READING, Period, Search
+from tests.support.browser import Window
+from tests.support.cluster import LocalCluster
+from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.web import RestClient, WebServer
+
+
+def make_table(client: Cluster, name: str, rows: int = 20) -> str:
+    """Returns the statement that changes one row."""
+    client.execute(f"CREATE TABLE {name} (id BIGINT PRIMARY KEY, balance BIGINT)")
+    client.execute_many([(f"INSERT INTO {name} VALUES ($1, 0)", [id]) for id in range(rows)])
+    return f"UPDATE {name} SET balance = balance + 1 WHERE id = $1"
+
+
+def waiting(client: Cluster) -> list[str]:
+    return [each.id for each in client.running().locks if each.blocker]
+
+
+def look_at(window: Window, name: str) -> None:
+    for window.width in (390, 1440):
+        window.page.set_viewport_size({"width": window.width, "height": 900})
+        window.page.reload()
+        window.shoot(name)
+        assert (window.overflow(), window.errors) == (0, [])
+
+
+@pytest.mark.long
+def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
+    client: Cluster, web: WebServer, browser: Browser
+) -> None:
+    add = make_table(client, "accounts")
+    web.start_worker()
+    web.start_beat()
+    window = Window(browser, web.address, 1440, "light")
+    window.log_in(web.password)
+    page = window.page
+    for _ in range(10):
+        client.execute(add, [7])
+    with ThreadPoolExecutor() as threads, client.transaction() as root, client.transaction(TIMEOUT_S) as middle:
+        root.query("SELECT balance FROM accounts WHERE id = 7 FOR UPDATE")
+        middle.execute(add, [2])
+        second = threads.submit(middle.execute, add, [7])
+        threads.submit(client.execute, add, [2], timeout=TIMEOUT_S)
+        window.open("/admin/running/")
+        tree = page.locator("section", has_text="One transaction blocks 2 others")
+        expect(tree.locator(".tx-depth-0")).to_contain_text(re.compile("root cause.*idle in.*FOR UPDATE", re.S))
+        expect(tree.locator(".tx-depth-2")).to_contain_text("the row (id) = (2) of accounts")
+        look_at(window, "running")
+        page.get_by_label(f"End {root.id}").click()
+        page.get_by_role("button", name="End it").click()
+        expect(page.get_by_text("It was ended")).to_be_visible()
+        assert second.result().row_count == 1
+        assert client.fate(root.id).state == "aborted"
+        root.rollback()
+    window.open("/admin/txstore/operation/")
+    expect(page.get_by_text(f"end {root.id}")).to_be_visible()
+
+    def most_waiting() -> str:
+        window.open("/admin/statements/?order=lock_wait_s")
+        return " ".join(page.locator("ol.tx-card li").first.inner_text().split())
+
+    wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .* Calls 13 Rows 13 .* Lock waits [\d.]+ m?s"
+    eventually(lambda: re.match(wanted, most_waiting()))
+    look_at(window, "statements")
+    window.open("/admin/tables/")
+    table = page.locator("section", has=page.get_by_role("heading", name="accounts"))
+    expect(table).to_contain_text(re.compile(r"It has 20 rows.*Hottest keys: 7 ", re.S))
+    look_at(window, "tables")
+    table.get_by_role("link").first.click()
+    expect(page.locator(".tx-line")).to_have_count(13)
+    look_at(window, "search")
+    eventually(lambda: client.transactions(search=Search("txstore_canary")).transactions)
+    assert "txstore_canary" not in repr(client.transactions(limit=200))
+
+
+@pytest.mark.parametrize("rows", [[1], [1, 2, 3]], ids=["one shard", "several shards"])
+def test_a_waiting_write_is_ended_at_once_and_not_tried_again(client: Cluster, rows: list[int]) -> None:
+    add = make_table(client, f"ended{len(rows)}")
+    with ThreadPoolExecutor() as threads, client.transaction() as holder:
+        holder.execute(add, [1])
+        write = threads.submit(client.execute_many, [(add, [row]) for row in rows], timeout=TIMEOUT_S)
+        (id,) = eventually(lambda: waiting(client))
+        assert client.cancel(id)
+        assert isinstance(write.exception(), TransactionAborted)
+    assert not client.cancel(holder.id)
+    assert client.query(f"SELECT id, balance FROM ended{len(rows)} WHERE balance > 0")[:] == [[1, 1]]
+
+
+def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
+    local_cluster: LocalCluster, client: Cluster, web: WebServer
+) -> None:
+    """Each comparison takes milliseconds, so the read would need minutes."""
+    client.execute("CREATE TABLE texts (id BIGINT PRIMARY KEY)")
+    for first in range(0, 10_000, 500):
+        client.execute(f"INSERT INTO texts VALUES {', '.join(f'({id})' for id in range(first, first + 500))}")
+    sql = "SELECT count(*) FROM texts WHERE " + " OR ".join(f"CAST(id + {n} AS TEXT) || $1 LIKE $2" for n in range(10))
+    rest = RestClient(web.address, web.token)
+    with ThreadPoolExecutor() as threads, local_cluster.client(3) as other:
+        read = threads.submit(other.on_behalf_of(77).query, sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"], TIMEOUT_S)
+
+        def listed() -> list[dict[str, str]]:
+            assert not read.done(), read.result()
+            found = rest.send("GET", "/api/v1/running")[2]["results"]
+            return [each for each in found if (each["statements"], each["state"]) == ([sql], READING)]
+
+        (found,) = eventually(listed)
+        assert (found["node"], found["user"]) == ("n3", "user 77")
+        with pytest.raises(Forbidden):
+            client.on_behalf_of(78).cancel(found["id"])
+        assert rest.send("DELETE", f"/api/v1/transactions/{found['id']}")[2]["ended"]
+        assert read.exception().info.sqlstate == "57014"
+        assert not client.on_behalf_of(77).cancel(found["id"])
+
+
+def test_every_node_can_search_a_table_as_soon_as_it_exists(local_cluster: LocalCluster, client: Cluster) -> None:
+    for node in local_cluster.addresses:
+        with local_cluster.client(node) as other:
+            for name in (f"new_{node}_{number}" for number in range(5)):
+                client.execute(f"CREATE TABLE {name} (id INT PRIMARY KEY)")
+                assert other.transactions(search=Search(table=name, key="1")).transactions == []
+
+
+def test_transactions_are_found_by_statement_table_and_key(client: Cluster) -> None:
+    client.execute("CREATE TABLE lines (shop TEXT, number INT, PRIMARY KEY (shop, number))")
+    insert = "INSERT INTO lines VALUES ($1, $2)"
+    first, second, third = (client.execute_many([(insert, key)]).id for key in (["a, b", 1], ["a, b", 2], ["c", 1]))
+
+    def found(**terms: str) -> set[str]:
+        return {each.id for each in client.transactions(search=Search(**terms)).transactions}
+
+    assert found(statement="into LINES") == {first, second, third} <= found(table="lines")
+    assert found(table="lines", key='"a, b"') == {first, second}
+    assert found(table="lines", key="c, 1") == {third}
+    assert found(table="lines", key="c", statement="delete") == set()
+    for table, key in [("", "1"), ("nothing", ""), ("lines", "a, x"), ("lines", "a, 1, 2"), ("lines", "\0")]:
+        with pytest.raises(BadRequest):
+            found(table=table, key=key)
+
+
+def test_a_long_key_is_listed_without_being_decoded(client: Cluster) -> None:
+    client.execute("CREATE TABLE blobs (id BYTEA PRIMARY KEY)")
+    with client.transaction() as holder:
+        holder.execute("DELETE FROM blobs WHERE id = $1", [bytes(10_000)])
+        assert "a long key of table blobs" in repr(client.running().locks)
+
+
+@pytest.mark.parametrize("parameter", ["charset=hex", 'charset=utf-8; CHARSET = "idna"', "a*=x'y'%41"])
+def test_a_caller_cannot_choose_the_codec(web: WebServer, parameter: str) -> None:
+    headers = {"Authorization": f"Bearer {web.token}", "Content-Type": f"application/json; {parameter}"}
+    for method, path, status in [
+        ("GET", "/metrics", 200),
+        ("GET", "/api/v1/transactions?statement=%41", 200),
+        ("POST", "/api/v1/transactions", 415),
+    ]:
+        with closing(http.client.HTTPConnection(web.address)) as connection:
+            connection.request(method, path, "{}", headers)
+            assert connection.getresponse().status == status
+
+
+def test_gathered_statements_are_counted_and_computed_defaults_are_listed(client: Cluster) -> None:
+    client.execute("CREATE TABLE mails (id INT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, address TEXT UNIQUE)")
+    assert [column.has_default for column in client.table("mails").columns] == [True, False]
+    for number in range(10):
+        client.execute("INSERT INTO mails (address) VALUES ($1)", [str(number)])
+
+    periods: list[Period] = []
+
+    def writes() -> int:
+        periods.extend(client.statistics({each.node: each.number for each in periods}).periods)
+        return sum(each.writes for period in periods for each in period.shards if each.table == "mails")
+
+    eventually(lambda: writes() == 10)
+
+
+def test_a_query_after_a_schema_change_in_one_request_gets_advice(client: Cluster) -> None:
+    with pytest.raises(BadRequest, match="separate requests"):
+        client.execute_many([("CREATE TABLE soon (id INT)", []), ("INSERT INTO soon VALUES (1)", [])])

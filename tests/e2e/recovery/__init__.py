@@ -1,0 +1,1 @@
+"""Tests a cluster whose nodes, disks, clocks and members fail or change."""

@@ -1,0 +1,88 @@
+"""Uses strace to check what was synced before a reply. kill -9 cannot show that, because the page cache survives it.
+
+strace also slows down each fdatasync, so a reply that does not wait for one certainly comes first. Before the reply to
+a write is sent, two of three nodes must have synced each record that it depends on: its shards' prepares, and the
+record with its commit timestamp (the decision, or the entry of a single-shard commit).
+"""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+
+import pytest
+
+from nodes.client import Cluster
+from nodes.requests import Reply
+from nodes.sql.keys import shard_of_slot, shard_slot
+from tests.e2e.recovery import trace
+from tests.support.cluster import ROOT, LocalCluster
+from tests.support.mutants import copy_with
+
+MUTANTS = ("journal-without-fdatasync", "journal-without-waiting")
+SYNC_DELAY_US = 30_000
+QUORUM = 2
+TABLE = "CREATE TABLE notes (id INT PRIMARY KEY, note TEXT NOT NULL)"
+INSERT = "INSERT INTO notes (id, note) VALUES ($1, $2) RETURNING note"
+
+
+class Traced:
+    """Describes one write to a traced cluster: its reply, the marks in its rows, and the client's ports."""
+
+    def __init__(self, reply: Reply, marks: list[bytes], ports: set[int]) -> None:
+        self.reply, self.marks, self.ports = reply, marks, ports
+
+    def unsafe(self, nodes: list[list[trace.Call]]) -> list[str]:
+        """Lists the records that no quorum had synced when the reply was sent."""
+        sent = trace.sent_at(nodes, self.marks[0], self.ports)
+        assert sent is not None, "the reply must be found in the trace"
+        found = []
+        for mark in (*self.marks, self.reply.commit_ts.to_bytes(8, "big")):
+            safe = [at for at in (trace.synced_at(node, mark) for node in nodes) if at is not None and at < sent]
+            if len(safe) < QUORUM:
+                found.append(f"{mark!r} was safe on {len(safe)} nodes when the reply left")
+        return found
+
+
+def key_pairs(shards: int) -> tuple[int, int, int]:
+    """Returns three keys, of which the last two are on different shards."""
+    homes = {key: shard_of_slot(shard_slot(("INT",), (key,)), shards) for key in range(1, 100)}
+    return 1, 2, next(key for key in homes if key > 2 and homes[key] != homes[2])
+
+
+def write_under_strace(directory: Path, code: Path) -> list[str]:
+    """Writes to one shard and to two, on nodes that run `code`. Returns the durability violations."""
+    cluster = LocalCluster(directory / "home", restart_s=None, code=code)
+    traces = {node: directory / f"trace-n{node}" for node in cluster.numbers}
+    try:
+        for node, prefix in traces.items():
+            cluster.wrapper = tuple(trace.command(prefix, SYNC_DELAY_US))
+            cluster.start(node)
+        cluster.wait_ready()
+        with cluster.client() as client:
+            client.execute(TABLE)
+            alone, *pair = key_pairs(cluster.shards)
+            writes = [write(client, [alone]), write(client, pair)]
+    finally:
+        cluster.terminate()
+    assert not cluster.unexpected, cluster.unexpected
+    nodes = [trace.calls(prefix, SYNC_DELAY_US) for prefix in traces.values()]
+    return [words for each in writes for words in each.unsafe(nodes)]
+
+
+def write(client: Cluster, keys: list[int]) -> Traced:
+    """Inserts these keys in one transaction."""
+    marks = [f"mark-{uuid.uuid4()}" for _ in keys]
+    reply = client.execute_many([(INSERT, [key, mark]) for key, mark in zip(keys, marks, strict=True)], expect_rows=1)
+    assert len(reply.shards) == len(keys), "each key is on a shard of its own"
+    return Traced(reply, [mark.encode() for mark in marks], trace.own_ports())
+
+
+def test_a_reply_is_sent_only_after_a_quorum_has_synced_its_records(tmp_path: Path) -> None:
+    assert write_under_strace(tmp_path, ROOT) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_a_node_that_does_not_wait_for_its_disk_is_detected(mutant: str, tmp_path: Path) -> None:
+    assert write_under_strace(tmp_path, copy_with(mutant, tmp_path / "code")) != []

@@ -1,0 +1,163 @@
+"""Runs real nodes on a small disk that fills up, and without free file descriptors.
+
+Reads must continue, writes must be refused with a reason, and no acknowledged row may be lost. Nodes must not exit, and
+must recover by themselves after the cause is gone.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import groupby
+from pathlib import Path
+
+import pytest
+
+from nodes.client import Cluster
+from nodes.errors import DID_NOT_HAPPEN, StoreError, Unavailable
+from nodes.storage.reserve import Reserve
+from tests.support.cluster import LocalCluster, served
+from tests.support.small_disk import filled, mounted
+from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.web import RestClient, RestError, WebServer
+
+SMALL = {"segment_bytes": 200_000, "compact_bytes": 200_000}
+INSERT = "INSERT INTO notes (id, words) VALUES ($1, $2)"
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Path]:
+    with mounted(tmp_path / "disk") as place:
+        yield place
+
+
+class Writer:
+    """Inserts rows of 20 kB, one after the other."""
+
+    def __init__(self, client: Cluster) -> None:
+        self.acknowledged: list[int] = []
+        self.refused: list[StoreError] = []
+        self._client, self._next = client, 0
+        client.execute("CREATE TABLE notes (id INT PRIMARY KEY, words TEXT NOT NULL)")
+
+    def write(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            self.try_one(timeout=2)
+
+    def try_one(self, timeout: float) -> bool:
+        self._next += 1
+        try:
+            self._client.execute(INSERT, [self._next, "x" * 20_000], timeout=timeout)
+        except StoreError as error:
+            self.refused.append(error)
+            return False
+        self.acknowledged.append(self._next)
+        return True
+
+    def until_taken(self, count: int = 1) -> None:
+        """Writes until `count` more rows are acknowledged."""
+        for _ in range(count):
+            eventually(lambda: self.try_one(TIMEOUT_S), lambda: self.refused[-1])
+
+    def missing(self) -> set[int]:
+        """Returns the acknowledged rows that are missing."""
+        return set(self.acknowledged) - {row for (row,) in self._client.query("SELECT id FROM notes")}
+
+
+def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path) -> None:
+    reserve, answers = Reserve(disk), []
+    for used in [*range(0, 300, 5), *range(300, -1, -5)]:
+        with (disk / "filler").open("ab") as file, suppress(OSError):
+            file.truncate(used << 20)
+            os.posix_fallocate(file.fileno(), 0, max(1, used << 20))
+        first, *later = [bool(reserve.look()) for _ in range(4)]
+        assert later == [first] * 3, f"{used} MiB"
+        answers.append(first)
+    assert [answer for answer, _ in groupby(answers)] == [False, True, False]
+    assert (disk / "reserve").stat().st_size > 0
+
+
+def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(disk: Path) -> None:
+    with served(disk / "home", constants=SMALL) as cluster, cluster.client() as client:
+        writer = Writer(client)
+        writer.until_taken(50)
+        with filled(disk):
+            eventually(lambda: all(node["refusal"] for node in cluster.status()["nodes"]))
+            assert not writer.try_one(timeout=6)
+            refusal = writer.refused[-1]
+            assert isinstance(refusal, Unavailable)
+            assert refusal.info.outcome == DID_NOT_HAPPEN
+            assert "MiB free" in str(refusal)
+            assert str(disk) in str(refusal)
+            assert writer.missing() == set()
+        writer.until_taken()
+        assert writer.missing() == set()
+
+
+@pytest.mark.long
+def test_nothing_is_lost_when_not_even_the_reserve_is_left_and_a_node_is_killed(disk: Path) -> None:
+    with served(disk / "home", constants=SMALL) as cluster, cluster.client() as client:
+        writer = Writer(client)
+        writer.until_taken(50)
+        with filled(disk, is_greedy=True):
+            writer.write(4)
+            cluster.kill(2)
+            writer.write(4)
+        writer.until_taken()
+        cluster.wait_ready(caught_up=True)
+        cluster.forget_refused_starts(2)
+        assert writer.missing() == set()
+
+
+@contextmanager
+def without_descriptors(pid: int) -> Iterator[None]:
+    """Lowers the process's file limit below its current use, so that it can neither open nor accept anything."""
+    limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+    in_use = len(list(Path(f"/proc/{pid}/fd").iterdir()))
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (in_use // 2, limits[1]))
+    try:
+        yield
+    finally:
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.long
+def test_a_node_without_free_descriptors_survives_and_catches_up_later(local_cluster: LocalCluster) -> None:
+    with local_cluster.client() as client:
+        writer = Writer(client)
+        writer.until_taken(20)
+        local_cluster.is_disturbed = True
+        with without_descriptors(local_cluster.processes[1].pid):
+            writer.write(12)
+            assert local_cluster.alive(1)
+        writer.until_taken()
+        local_cluster.wait_ready(caught_up=True)
+        assert writer.missing() == set()
+        assert "n1 refuses writes: Too many open files" in (local_cluster.home(1) / "log").read_text()
+
+
+@pytest.mark.long
+def test_a_web_server_without_a_free_descriptor_answers_again_when_it_has_some(local_cluster: LocalCluster) -> None:
+    web = WebServer(local_cluster)
+    web.start()
+    try:
+        host, port = web.address.split(":")
+        with without_descriptors(web.pids()[0]), ExitStack() as held:
+            for _ in range(50):
+                with suppress(OSError):
+                    held.enter_context(socket.create_connection((host, int(port)), timeout=0.2))
+            time.sleep(2)
+
+        def answers() -> bool:
+            with suppress(RestError):
+                return RestClient(web.address, web.token).send("GET", "/api/v1/cluster")[0] == 200
+            return False
+
+        eventually(answers)
+    finally:
+        web.stop()

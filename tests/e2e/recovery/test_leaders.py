@@ -1,0 +1,97 @@
+"""Tests manual leadership transfers, and the return of preferred leaders after a restart."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from nodes.client import Cluster
+from nodes.errors import NotFound, Unavailable
+from tests.support import bank
+from tests.support.cluster import LocalCluster
+from tests.support.waiting import eventually
+
+
+@pytest.fixture(scope="module", autouse=True)
+def counters(local_cluster: LocalCluster) -> None:
+    with local_cluster.client() as client:
+        bank.create(client, local_cluster.shards)
+    local_cluster.is_disturbed = True  # the tests move leaders
+
+
+@pytest.fixture
+def client(local_cluster: LocalCluster) -> Iterator[Cluster]:
+    with local_cluster.operator() as connected:
+        yield connected
+
+
+def leaders(cluster: LocalCluster) -> dict[str, int | None]:
+    return {group["group"]: group["leader"] for group in cluster.status()["groups"]}
+
+
+def preferred(cluster: LocalCluster) -> dict[str, int]:
+    return {group["group"]: group["members"][0] for group in cluster.status()["groups"]}
+
+
+def count_up(client: Cluster, shards: int) -> None:
+    """Writes to every shard."""
+    rows = sorted(bank.counter_ids(shards).values())
+    assert client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1).state == "committed"
+
+
+@pytest.mark.parametrize("group", ["s1", "c2", "s0", "c1"])
+def test_leadership_moves_to_the_requested_node_and_back(
+    local_cluster: LocalCluster, client: Cluster, group: str
+) -> None:
+    before = local_cluster.leader_of(group)
+    other = before % 3 + 1
+    taken = client.transfer_leader(group, other)
+    assert (taken.group, taken.leader) == (group, other)
+    assert local_cluster.leader_of(group) == other
+    count_up(client, local_cluster.shards)
+    assert client.transfer_leader(group, other) == taken  # a repeat changes nothing
+    back = client.transfer_leader(group, before)
+    assert back.leader == before
+    assert back.epoch > taken.epoch
+    count_up(client, local_cluster.shards)
+
+
+def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
+    with pytest.raises(NotFound, match="no group s99"):
+        client.transfer_leader("s99", 1)
+    with pytest.raises(NotFound, match="n7 has no replica of s1: it is on n2, n3, n1"):
+        client.transfer_leader("s1", 7)
+
+
+def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, client: Cluster) -> None:
+    group, leader = "s1", local_cluster.leader_of("s1")
+    down = leader % 3 + 1
+    local_cluster.pause(down)
+    try:
+        time.sleep(2)  # longer than an election timeout
+        with pytest.raises(Unavailable, match="leader has not changed"):
+            client.transfer_leader(group, down, timeout=1.0)
+        count_up(client, local_cluster.shards)
+        assert local_cluster.leader_of(group) == leader
+    finally:
+        local_cluster.resume(down)
+    local_cluster.wait_ready()
+
+
+def test_leaders_are_spread_again_after_a_node_was_killed(local_cluster: LocalCluster, client: Cluster) -> None:
+    wanted = preferred(local_cluster)
+    chosen = next(group for group, node in wanted.items() if node == 2)
+    client.transfer_leader(chosen, 3)
+    local_cluster.restart_s = None
+    local_cluster.kill(1)
+    eventually(
+        lambda: 1 not in leaders(local_cluster).values() and None not in leaders(local_cluster).values(),
+        lambda: f"still {leaders(local_cluster)}",
+    )
+    count_up(client, local_cluster.shards)
+    local_cluster.restart_s = 0.0
+    expected = wanted | {chosen: 3}  # n2 was never down, so the manual transfer stays in effect
+    eventually(lambda: leaders(local_cluster) == expected, lambda: f"{leaders(local_cluster)}")
+    count_up(client, local_cluster.shards)

@@ -1,0 +1,1 @@
+"""Tests the web server and its API."""

@@ -1,0 +1,59 @@
+"""Checks that two web servers share their counts of requests and wrong passwords in Redis.
+
+Without Redis, requests are not limited, and each server counts wrong passwords separately.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from urllib.error import HTTPError
+
+import pytest
+
+from tests.support.admin import AdminDoor
+from tests.support.cluster import LocalCluster
+from tests.support.logs import faults
+from tests.support.redis import Redis, redis_server
+from tests.support.rest import Door, check_problem
+from tests.support.web import WebServer
+from txstore.accounts.password_forms import USER_AT_ADDRESS
+
+
+@pytest.fixture
+def redis() -> Iterator[Redis]:
+    with redis_server() as server:
+        yield server
+
+
+def tried(login: AdminDoor) -> int:
+    """Tries a wrong password and returns the HTTP status."""
+    try:
+        login.post("/admin/login/", {"username": "admin", "password": "wrong"})
+    except HTTPError as error:
+        return error.code
+    return 200
+
+
+def test_servers_share_one_count_while_redis_is_up(local_cluster: LocalCluster, redis: Redis) -> None:
+    settings = {"TXSTORE_CACHE_URL": redis.url, "TXSTORE_THROTTLE_QUESTIONS": "20/day"}
+    webs = [WebServer(local_cluster, **settings) for _ in range(2)]
+    try:
+        for web in webs:
+            web.start()
+        first, second = (Door(web.address, web.token) for web in webs)
+        statuses = [door.ask("GET", "/api/v1/shards").status for _ in range(10) for door in (first, second)]
+        assert statuses == [200] * 20
+        for door in (first, second):
+            check_problem(door.ask("GET", "/api/v1/shards"), 429, "too_many_requests")
+        logins = [AdminDoor(web.address) for web in webs]
+        wrong = [tried(login) for _ in range(USER_AT_ADDRESS.most) for login in logins]
+        assert wrong == [200] * USER_AT_ADDRESS.most + [429] * USER_AT_ADDRESS.most
+        redis.kill()
+        assert [tried(logins[0]) for _ in range(USER_AT_ADDRESS.most + 1)] == [200] * USER_AT_ADDRESS.most + [429]
+        for door in (first, second):
+            assert [door.ask("GET", "/api/v1/shards").status for _ in range(3)] == [200] * 3
+        assert "no rate is limited" in webs[0].log.read_text()
+    finally:
+        for web in webs:
+            web.stop()
+    assert faults(local_cluster.directory) == []

@@ -1,0 +1,27 @@
+"""Every mutant still applies, and the simulator finds those that have a recorded seed (mutants.py)."""
+
+from __future__ import annotations
+
+import ast
+
+import pytest
+
+from tests.sim.mutants import SIMULATED, recorded_seeds, search
+from tests.support.mutants import MUTANTS, mutated_files
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_the_mutant_still_applies(name: str) -> None:
+    for code in mutated_files(name).values():
+        ast.parse(code)
+
+
+def test_every_recorded_seed_belongs_to_a_mutant() -> None:
+    assert set(recorded_seeds()) <= set(SIMULATED)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)  # if the recorded seed no longer finds the mutant, up to 200 others are tried
+@pytest.mark.parametrize("name", recorded_seeds())
+def test_the_simulator_finds_the_mutant(name: str) -> None:
+    assert search(name) is not None

@@ -1,0 +1,112 @@
+"""The documentation agrees with the code."""
+
+from __future__ import annotations
+
+import re
+
+from monitoring.checks.rules import CHECKS, TITLES
+from monitoring.selfcheck.checker.anomalies import MEANINGS
+from monitoring.selfcheck.run import WORKLOADS
+from nodes import errors
+from nodes.core.txn import evaluated, steps
+from nodes.errors import StoreError
+from nodes.gateway import gateway
+from nodes.reports import activity
+from nodes.storage import sqlite_connection
+from tests.support.tidy import ROOT, source_files
+
+DOCS = ROOT / "docs"
+
+
+def headings(document: str) -> set[str]:
+    """Returns the text of every heading below the title."""
+    return set(re.findall(r"^##+ (.+)$", (DOCS / document).read_text(), re.MULTILINE))
+
+
+def store_error_classes() -> list[type[StoreError]]:
+    return [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, StoreError)]
+
+
+def test_each_error_code_of_the_store_has_its_heading() -> None:
+    assert {cls.code for cls in store_error_classes()} <= headings("errors.md")
+
+
+def test_the_error_headings_match_the_codes_of_the_api() -> None:
+    from txstore.api.errors import TABLE
+
+    assert set(TABLE) == headings("errors.md")
+
+
+def test_each_transaction_step_and_each_kind_of_change_is_documented() -> None:
+    rows = set(re.findall(r"^\| `([a-z ]+)` \|", (DOCS / "admin.md").read_text(), re.MULTILINE))
+    assert set(steps.DETAILS) == rows
+    kinds = {value for name, value in vars(activity).items() if name.isupper() and isinstance(value, str)}
+    (told,) = re.findall(r"Kinds: (.*?) \|", (DOCS / "operations.md").read_text())
+    assert set(re.findall(r"`([a-z ]+)`", told)) == kinds
+
+
+def test_the_error_table_has_the_status_and_class_of_each_error() -> None:
+    text = (DOCS / "errors.md").read_text()
+    for cls in store_error_classes():
+        assert f"| [{cls.code}](#{cls.code}) | {cls.status} | `{cls.__name__}` |" in text
+
+
+def sections(document: str) -> dict[str, str]:
+    """Maps each third-level heading to the text below it."""
+    parts = re.split(r"^### (.+)$", (DOCS / document).read_text(), flags=re.MULTILINE)
+    return dict(zip(parts[1::2], parts[2::2], strict=True))
+
+
+def test_the_monitoring_headings_match_the_checks() -> None:
+    assert set(sections("monitoring.md")) == set(TITLES)
+
+
+def test_the_documented_thresholds_match_the_defaults_of_the_checks() -> None:
+    for name, text in sections("monitoring.md").items():
+        rows = dict(re.findall(r"^\| `(\w+)` \| ([\d.]+) \|", text, re.MULTILINE))
+        thresholds = CHECKS[name]().thresholds() if name in CHECKS else {}
+        assert rows == {threshold: f"{default:g}" for threshold, default in thresholds.items()}, name
+        assert "What to do:" in text, name
+
+
+def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
+    section = (DOCS / "operations.md").read_text().partition("## Self-check\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| ([\w, -]+) \|", section, re.MULTILINE)
+    named = {name for row in rows for name in row.split(", ")}
+    assert set(WORKLOADS) | set(MEANINGS) <= named
+
+
+def test_each_variable_of_the_front_has_its_row() -> None:
+    code = (DOCS.parent / "txstore" / "config" / "environment.py").read_text()
+    variables = set(re.findall(r'environment\.get\("(\w+)"\)', code))
+    rows = set(re.findall(r"^\| `(\w+)` \|", (DOCS / "operations.md").read_text(), re.MULTILINE))
+    assert variables
+    assert variables <= rows
+
+
+def test_each_python_file_that_a_page_names_exists() -> None:
+    """A page may give the whole path or only its end."""
+    files = [f"/{path.relative_to(ROOT)}" for path in source_files()]
+    for page in (ROOT / "README.md", *DOCS.rglob("*.md")):
+        named = set(re.findall(r"`((?:\w+/)*\w+\.py)`", page.read_text()))
+        assert [name for name in sorted(named) if not any(file.endswith(f"/{name}") for file in files)] == [], page.name
+
+
+def test_the_documented_limits_match_the_code() -> None:
+    from django.conf import settings
+
+    from txstore.api.endpoints import tokens
+
+    bounds = {
+        ("errors.md", r"the body \(([\d,]+) MiB\)"): settings.MAX_BODY_BYTES >> 20,
+        ("errors.md", r"the statements of a request \(([\d,]+)\)"): gateway.MAX_STATEMENTS,
+        ("errors.md", r"changes on one shard \(([\d,]+)\)"): evaluated.MAX_IMAGES,
+        ("errors.md", r"of a result \(([\d,]+) on each shard"): sqlite_connection.RESULT_ROWS,
+        ("errors.md", r"reads on one shard \(([\d,]+) MiB\)"): evaluated.MAX_BYTES >> 20,
+        ("errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
+        ("sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
+        ("sql.md", r"\| result \| ([\d,]+) MiB"): sqlite_connection.RESULT_BYTES >> 20,
+    }
+    for (page, pattern), bound in bounds.items():
+        (told,) = re.findall(pattern, " ".join((DOCS / page).read_text().split()))
+        assert int(told.replace(",", "")) == bound, f"{page}: {pattern}"

@@ -1,0 +1,207 @@
+"""Moves money with `distributed_atomic` in a separate Django project: `python -m tests.support.atomic_worker JSON`.
+
+Each move inserts its id into the databases `left` and `right`, and with `store` also into a table of txstore.
+
+The program kills itself with kill -9 at the step `die_at`, or with the probability `deaths` at any of STEPS. With the
+probability `naps` it sleeps until recovery considers its transaction abandoned. It prints one line per event:
+
+    done ID            the move was committed
+    refused ID WHY     the move did not happen
+    unknown ID WHY     the outcome is unknown
+    died STEP          the process kills itself
+    slept STEP         the process was late
+
+With `crew` it forks that many workers, and replaces dead ones until `kills` have died.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import random
+import signal
+import sys
+import time
+import uuid
+from collections.abc import Callable
+from multiprocessing.connection import wait
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.management import call_command
+
+STEPS = (
+    "before PREPARE in left", "after PREPARE in left", "before PREPARE in right", "after PREPARE in right",
+    "before the decision", "after the decision",
+    "before COMMIT in left", "after COMMIT in left", "before COMMIT in right", "after COMMIT in right",
+)  # fmt: skip
+VERBS = {"PREPARE": "PREPARE TRANSACTION", "COMMIT": "COMMIT PREPARED"}
+DATABASES = ("left", "right")
+ACCOUNTS, BALANCE = 2000, 1000
+WITH_STORE = "store-"  # the id prefix of moves in which the store takes part
+PAUSE_S = 0.2  # after an error
+NAP_S = 3.5
+TABLES = f"""
+    CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL);
+    CREATE TABLE moves (id TEXT PRIMARY KEY);
+    INSERT INTO accounts SELECT id, {BALANCE} FROM generate_series(1, {ACCOUNTS}) id"""
+
+
+def database(address: str) -> dict[str, Any]:
+    """Converts a connection string to an entry of Django's DATABASES."""
+    found = dict(part.split("=") for part in address.split())
+    names = {"HOST": found["host"], "PORT": found["port"], "USER": found["user"], "NAME": found["dbname"]}
+    options = {"connect_timeout": 2, "options": "-c lock_timeout=2s"}
+    return {"ENGINE": "django.db.backends.postgresql", **names, "OPTIONS": options, "CONN_MAX_AGE": None}
+
+
+def configure(databases: dict[str, str], nodes: str, secret: str) -> None:
+    settings.configure(
+        DATABASES={
+            "default": {},
+            "lite": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+            **{alias: database(address) for alias, address in databases.items()},
+        },
+        INSTALLED_APPS=["txstore.atomic"],
+        TXSTORE_NODES_AT=nodes,
+        TXSTORE_SECRET=secret,
+    )
+    django.setup()
+
+
+def move(id: str, rng: random.Random, account: int = 0) -> None:
+    """Moves one unit between the databases, in a random direction."""
+    from django.db import connections
+
+    amounts = dict(zip(DATABASES, rng.choice([(-1, 1), (1, -1)]), strict=True))
+    for alias, amount in amounts.items():
+        with connections[alias].cursor() as cursor:
+            cursor.execute("INSERT INTO moves VALUES (%s)", [id])
+            chosen = account or rng.randint(1, ACCOUNTS)
+            cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", [amount, chosen])
+    if id.startswith(WITH_STORE):
+        from txstore.transactional import current
+
+        current().execute("INSERT INTO moves (id) VALUES ($1)", [id])
+
+
+def say(*words: str) -> None:
+    """Writes a line atomically, because several processes share the pipe."""
+    os.write(sys.stdout.fileno(), f"{' '.join(words)}\n".encode())
+
+
+def plant(dies: Callable[[str], bool]) -> None:
+    """Installs the crash points from outside, so that the product's code needs no hooks."""
+    from django.db import connections
+
+    from txstore.atomic.coordinator import OwnTables
+
+    def step(name: str) -> None:
+        if dies(name):
+            say("died", name)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def within(alias: str) -> Callable[..., Any]:
+        def execute(execute: Any, sql: str, *args: Any) -> Any:
+            verb = next((verb for verb, text in VERBS.items() if text in str(sql)), "")
+            if verb:
+                step(f"before {verb} in {alias}")
+            found = execute(sql, *args)
+            if verb:
+                step(f"after {verb} in {alias}")
+            return found
+
+        return execute
+
+    commit = OwnTables.commit
+
+    def decided(*args: Any) -> str:
+        step("before the decision")
+        found = commit(*args)
+        step("after the decision")
+        return found
+
+    OwnTables.commit = decided
+    for alias in DATABASES:
+        connections[alias].execute_wrappers.append(within(alias))
+
+
+def work(wishes: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None:
+    """Runs one move after another, and at least one."""
+    from django.db import Error, close_old_connections, transaction
+
+    from nodes.errors import DID_NOT_HAPPEN, StoreError
+    from txstore.atomic import distributed_atomic
+
+    rng, faults = random.Random(seed), random.Random(seed + 1)
+
+    def dies(step: str) -> bool:
+        if faults.random() < wishes.get("naps", 0.0):
+            time.sleep(NAP_S)
+            say("slept", step)
+        return step == wishes.get("die_at") or faults.random() < wishes.get("deaths", 0.0)
+
+    plant(dies)
+    while True:
+        id = (WITH_STORE if wishes.get("store") else "") + str(uuid.UUID(int=rng.getrandbits(128)))
+        try:
+            with distributed_atomic(using=DATABASES):
+                move(id, rng, wishes.get("account", 0))
+                transaction.on_commit(lambda id=id: say("done", id), using="right")
+        except (Error, StoreError) as error:
+            is_known = isinstance(error, Error) or error.info.outcome == DID_NOT_HAPPEN
+            words = str(error).partition("\n")[0]
+            say("refused" if is_known else "unknown", id, f"{type(error).__name__}: {words}")
+            close_old_connections()  # as at the end of a request
+            time.sleep(PAUSE_S)
+        if is_over():
+            return
+
+
+def lead(crew: int, kills: int, wishes: dict[str, Any]) -> None:
+    """Keeps `crew` workers running, of which every second one also writes to the store. Forking saves Python's startup
+    time, and is safe because this process has neither threads nor connections."""
+    from django.db import connections
+
+    connections.all()  # imports the PostgreSQL backend
+    context = multiprocessing.get_context("fork")
+    enough = context.RawValue("b", 0)  # it has no lock, because a dying process could keep one
+    leader, started, died = os.getpid(), 0, 0
+    running: list[Any] = []
+
+    def is_over() -> bool:
+        return bool(enough.value) or leader not in (os.getpid(), os.getppid())
+
+    while running or not is_over():
+        while len(running) < crew and not is_over():
+            own = wishes | {"store": started % 2 == 1}
+            seed = wishes["seed"] * 10_000 + 2 * started
+            running.append(context.Process(target=work, args=(own, seed, is_over)))
+            running[-1].start()
+            started += 1
+        wait([process.sentinel for process in running], timeout=1.0)
+        ended = [process for process in running if process.exitcode is not None]
+        if any(process.exitcode not in (0, -signal.SIGKILL) for process in ended):
+            enough.value = True
+            raise SystemExit("a process failed; see above")
+        running = [process for process in running if process not in ended]
+        died += sum(process.exitcode != 0 for process in ended)
+        enough.value = died >= kills
+
+
+def main(wishes: dict[str, Any]) -> None:
+    """Runs recovery forever (`settles`), leads a `crew`, or moves money for `seconds`. `account` 0 means any."""
+    configure(wishes["databases"], wishes["nodes"], wishes["secret"])
+    if wishes.get("settles"):
+        call_command("settle_prepared", forever=True)
+    elif wishes.get("crew"):
+        lead(wishes["crew"], wishes["kills"], wishes)
+    else:
+        until = time.monotonic() + wishes.get("seconds", 0.0)
+        work(wishes, wishes["seed"], lambda: time.monotonic() >= until)
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

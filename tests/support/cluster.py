@@ -1,0 +1,408 @@
+"""Runs a cluster of real node processes, which tests can kill and stop.
+
+Each node is `python -m nodes serve --config FILE`. It dies with this process and logs to `DIRECTORY/nodes/nK/log`. Like
+`up`, a thread restarts dead nodes after `restart_s`. It records exits that no test caused in `unexpected`, which must
+stay empty. After `part`, a node may exit with MUST_NOT_RUN and stays down.
+
+*Invariant*: signals go only to processes that were started here, by pid.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from nodes.client import Cluster
+from nodes.errors import StoreError
+from nodes.runtime.node import MUST_NOT_RUN
+from tests.support import logs
+from tests.support.processes import state_of, tied_to_us
+from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.config.home import Home, Shape
+
+ROOT = Path(__file__).resolve().parents[2]
+HOST = "127.0.0.1"
+REQUEST_S = 60.0  # nodes of the previous release allow no longer timeout
+STATUS_S = 30.0  # callers also ask nodes that are down, and then try again
+_OWN_OBJECTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
+    CASE kind WHEN 'schema' THEN quote_ident(word) ELSE format('%I.%I', schema, word) END)
+    FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key') AND word <> 'txstore_tables'
+    ORDER BY kind = 'sequence'"""
+
+
+class NotReady(AssertionError):
+    """The cluster did not reach the expected state in time."""
+
+
+_port_numbers = itertools.count(97 * os.getpid())  # separate runs on one machine begin at different ports
+
+
+def free_ports(count: int) -> list[int]:
+    """Returns distinct ports that are free right now, below the range for outgoing connections.
+
+    Processes that run tests in parallel choose from different ports, because a port is free until its server starts.
+    Only every third port is given out, because the nodes of `up` take three in a row.
+    """
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    first_outgoing = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    own = range(10_000 + 3 * worker, max(first_outgoing, 11_000) - 2, 3 * workers)
+    ports: list[int] = []
+    while len(ports) < count:
+        port = own[next(_port_numbers) % len(own)]
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind((HOST, port))
+            if port not in ports:
+                ports.append(port)
+    return ports
+
+
+class LocalCluster:
+    """Runs `nodes` processes with `shards` user shards and `replicas` replicas per group.
+
+    `directory` becomes a home like that of `up`, so a web server can use it. `constants` overrides nodes/constants.py.
+    `nodes/` is imported from the folder `code`. `wrapper` is a command prefix that must exec the node, so that the pid
+    stays the same. If `restart_s` is None, dead nodes stay down.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        nodes: int = 3,
+        shards: int = 6,
+        replicas: int = 3,
+        *,
+        restart_s: float | None = 1.0,
+        code: Path = ROOT,
+        wrapper: Sequence[str] = (),
+        constants: Mapping[str, int] | None = None,
+    ) -> None:
+        self.directory, self.shards, self.replicas = directory, shards, replicas
+        self.restart_s, self.code, self.wrapper = restart_s, code, tuple(wrapper)
+        self.numbers = list(range(1, nodes + 1))
+        self.addresses = dict(zip(self.numbers, (f"{HOST}:{port}" for port in free_ports(nodes)), strict=True))
+        home = Home(directory)
+        if constants:
+            directory.mkdir(parents=True, exist_ok=True)
+            home.shape_file.write_text(Shape(nodes, shards, replicas).as_toml())
+            home.constants_file.write_text("".join(f"{name} = {value}\n" for name, value in constants.items()))
+        home.create(Shape(nodes, shards, replicas), self.addresses)
+        self.secret = home.cluster_secret().encode()
+        self.operator_secret = home.operator_secret_file
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.unexpected: list[str] = []
+        self.is_disturbed = False  # a test has sent a signal, or has changed the members or the credentials
+        self._expected: set[int] = set()
+        self._parting: set[int] = set()
+        self._lock = threading.RLock()
+        self._ending, self._ended = threading.Event(), threading.Event()
+        self._watcher = threading.Thread(target=self._watch, name="restarts", daemon=True)
+        logs.show_on_failure(directory, lambda: not self._ended.is_set())
+
+    def home(self, node: int) -> Path:
+        return self.directory / "nodes" / f"n{node}"
+
+    # -- processes
+    def wrapper_of(self, node: int) -> Sequence[str]:
+        """Returns the command prefix for this node."""
+        return self.wrapper
+
+    def start(self, node: int) -> None:
+        """Starts one node without waiting for it."""
+        with self._lock:
+            command = [*tied_to_us(), *self.wrapper_of(node), sys.executable, "-m", "nodes"]
+            command += ["serve", "--config", str(self.home(node) / "config.toml")]
+            with (self.home(node) / "log").open("ab") as log:
+                environment = {**os.environ, "PYTHONPATH": str(self.code)}
+                self.processes[node] = subprocess.Popen(
+                    command, cwd=self.code, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                )
+            (self.home(node) / "pid").write_text(f"{self.processes[node].pid}\n")
+
+    def start_all(self) -> None:
+        for node in self.numbers:
+            self.start(node)
+        self._watcher.start()
+
+    def join(self, node: int) -> None:
+        """Starts a new node, which asks to join."""
+        self.is_disturbed = True
+        address = f"{HOST}:{free_ports(1)[0]}"
+        Home(self.directory).create_joining(node, address)
+        self.addresses[node] = address
+        self.numbers.append(node)
+        self.start(node)
+
+    def part(self, node: int) -> None:
+        """Marks a node that is being removed, so that it may exit or stay down."""
+        self._parting.add(node)
+        self.numbers.remove(node)
+        self.addresses.pop(node)
+
+    def wait_ended(self, node: int, timeout: float = TIMEOUT_S) -> int:
+        """Returns the node's exit status. Raises NotReady if it is still running after `timeout`."""
+        try:
+            return self.processes[node].wait(timeout)
+        except subprocess.TimeoutExpired as error:
+            raise NotReady(f"n{node} is still running after {timeout} s; see {self.home(node)}/log") from error
+
+    def kill(self, *nodes: int) -> None:
+        """Sends SIGKILL to these nodes at once, and waits until they have ended."""
+        for process in [self._signal(node, signal.SIGKILL) for node in nodes]:
+            process.wait(TIMEOUT_S)
+
+    def stop(self, node: int) -> int:
+        """Sends SIGTERM, and returns the node's exit status."""
+        return self._signal(node, signal.SIGTERM).wait(TIMEOUT_S)
+
+    def _signal(self, node: int, number: signal.Signals) -> subprocess.Popen[bytes]:
+        self.is_disturbed = True
+        with self._lock:
+            process = self.processes[node]
+            self._expected.add(process.pid)
+            process.send_signal(number)
+        return process
+
+    def pause(self, node: int) -> None:
+        """Sends SIGSTOP and waits until the kernel has stopped the process."""
+        process = self.processes[node]
+        process.send_signal(signal.SIGSTOP)
+        self.is_disturbed = True
+        eventually(lambda: state_of(process.pid) in "TtZX")
+
+    def resume(self, node: int) -> None:
+        self.processes[node].send_signal(signal.SIGCONT)
+
+    def stop_continue(self, node: int, seconds: float) -> None:
+        """Stops the node for `seconds`, and blocks until then."""
+        self.pause(node)
+        time.sleep(seconds)
+        self.resume(node)
+
+    def rotate(self, role: str, overlap_s: int) -> subprocess.Popen[bytes]:
+        """Starts the command that rotates a role's credential, without waiting for it."""
+        self.is_disturbed = True
+        command = [
+            sys.executable,
+            str(ROOT / "manage.py"),
+            "cluster",
+            "rotate-secret",
+            role,
+            "--overlap",
+            str(overlap_s),
+        ]
+        environment = {**os.environ, "TXSTORE_HOME": str(self.directory)}
+        return subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
+
+    def alive(self, node: int) -> bool:
+        return self.processes[node].poll() is None
+
+    def terminate(self) -> None:
+        """Sends SIGTERM to all nodes, and SIGKILL after TIMEOUT_S. Each must exit with 0, or by the signal if it has
+        only just started."""
+        with self._lock:
+            self._ending.set()
+        running = {node for node in self.processes if self.alive(node)}
+        for process in self.processes.values():
+            process.send_signal(signal.SIGCONT)
+            process.terminate()
+        deadline = time.monotonic() + TIMEOUT_S
+        for node, process in self.processes.items():
+            try:
+                process.wait(max(0.1, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                self.unexpected.append(f"n{node} did not end after SIGTERM")
+                process.kill()
+                process.wait()
+            if node in running and process.returncode not in self._allowed(node):
+                self.unexpected.append(
+                    f"n{node} ended with {process.returncode} after SIGTERM; see {self.home(node)}/log"
+                )
+        self._ended.set()
+
+    def _allowed(self, node: int) -> tuple[int, ...]:
+        """Returns the acceptable exit statuses after SIGTERM."""
+        orderly = (0, -signal.SIGTERM, -signal.SIGKILL)
+        return (*orderly, MUST_NOT_RUN) if node in self._parting else orderly
+
+    def _watch(self) -> None:
+        """Restarts dead nodes and records unexpected exits. It ends last, because a node dies with the thread that
+        started it."""
+        died: dict[int, float] = {}  # process id -> when it was found dead
+        while not self._ending.wait(0.02):
+            for node, process in list(self.processes.items()):
+                if process.poll() is None:
+                    continue
+                if process.pid not in died:
+                    died[process.pid] = time.monotonic()
+                    self._judge_end(node, process)
+                elif node in self._parting or self.restart_s is None:
+                    continue
+                elif time.monotonic() - died[process.pid] >= self.restart_s:
+                    del died[process.pid]
+                    self._start_again(node)
+        self._ended.wait()
+
+    def _start_again(self, node: int) -> None:
+        with self._lock:
+            if not self._ending.is_set():
+                self.start(node)
+
+    def _judge_end(self, node: int, process: subprocess.Popen[bytes]) -> None:
+        may_end = node in self._parting and process.returncode == MUST_NOT_RUN
+        if process.pid not in self._expected and not may_end:
+            self.unexpected.append(f"n{node} ended by itself with {process.returncode}; see {self.home(node)}/log")
+
+    def forget_refused_starts(self, node: int) -> None:
+        """Forgets the node's exits with status 74. Call it once the node runs again, because the last exit may be
+        recorded after its cause is gone."""
+        refused = f"n{node} ended by itself with 74"
+        self.unexpected = [words for words in self.unexpected if not words.startswith(refused)]
+
+    # -- questions
+    def endpoints(self) -> str:
+        return ",".join(self.addresses.values())
+
+    def client(self, *nodes: int, timeout: float = REQUEST_S) -> Cluster:
+        """Connects to the given nodes, or to all."""
+        chosen = [self.addresses[node] for node in nodes] if nodes else list(self.addresses.values())
+        return Cluster.connect(",".join(chosen), secret=self.secret, timeout=timeout)
+
+    def operator(self, *nodes: int) -> Cluster:
+        """Connects like `client`, with the operator credential."""
+        chosen = [self.addresses[node] for node in nodes or self.addresses]
+        return Cluster.connect(",".join(chosen), secret=self.operator_secret, is_operator=True, timeout=REQUEST_S)
+
+    def statistics(self, node: int) -> dict[str, Any]:
+        """Returns one node's own status."""
+        with self.client(node, timeout=STATUS_S) as client:
+            return client.status(wide=False)
+
+    def status(self) -> dict[str, Any]:
+        with self.client(timeout=STATUS_S) as client:
+            return client.status(wide=True)
+
+    def leader_of(self, group: str) -> int:
+        """Returns the node that leads `group`, or raises NotReady."""
+        leader = next((entry["leader"] for entry in self.status()["groups"] if entry["group"] == group), None)
+        if not leader:
+            raise NotReady(f"{group} has no leader")
+        return number_of(leader)
+
+    def wait_ready(self, timeout: float = TIMEOUT_S, *, caught_up: bool = False) -> None:
+        """Waits until every node answers and every group has a leader. Raises NotReady after `timeout` seconds.
+
+        With `caught_up`, every replica must also apply what was chosen when the wait began. Waiting for a lag of zero
+        would not work, because writes continue.
+        """
+        deadline = time.monotonic() + timeout
+        targets: dict[str, int] = {}
+        while why := self._unready(caught_up, targets):
+            if time.monotonic() > deadline:
+                raise NotReady(f"not ready after {timeout} s: {why}; logs are below {self.directory}/nodes")
+            time.sleep(0.05)
+
+    def settle(self) -> None:
+        """Waits until all replicas have caught up, and gives each group to its preferred leader. Otherwise that node
+        would take the group seconds later, which aborts the open transactions of a test."""
+        self.wait_ready(caught_up=True)
+        with self.operator() as operator:
+            for group in operator.status()["groups"]:
+                if group["leader"] != group["members"][0]:
+                    operator.transfer_leader(group["group"], group["members"][0])
+
+    def clear(self) -> None:
+        """Deletes what tests have left: open transactions, tables, Django's database, its logs and Celery's tasks."""
+        with self.operator() as operator:
+            for each in operator.running().running:
+                operator.cancel(each.id)
+            drop_everything(operator)
+        database = Home(self.directory).database_file.name
+        for pattern in (f"{database}*", "logs/*", "broker/queue/*"):
+            for file in self.directory.glob(pattern):
+                file.unlink()
+
+    def _unready(self, caught_up: bool, targets: dict[str, int]) -> str:
+        """Returns why the cluster is not ready, or ""."""
+        dead = [f"n{node}" for node in self.numbers if node not in self.processes or not self.alive(node)]
+        if dead:
+            return f"{', '.join(dead)} not running"
+        try:
+            status = self.status()
+        except (StoreError, OSError) as error:
+            return str(error)
+        if silent := set(self.numbers) - {node["node"] for node in status["nodes"] if node["up"]}:
+            return f"no answer from the nodes {sorted(silent)}"
+        return unready(status, self.shards, self.replicas if caught_up else 0, targets)
+
+
+Kind = TypeVar("Kind", bound=LocalCluster)
+
+
+@contextlib.contextmanager
+def serving(cluster: Kind) -> Iterator[Kind]:
+    """Starts the cluster and waits until it is ready. At the end, it asserts that no node exited unexpectedly."""
+    try:
+        cluster.start_all()
+        cluster.settle()
+        yield cluster
+    finally:
+        cluster.terminate()
+    assert not cluster.unexpected, cluster.unexpected
+    shutil.rmtree(cluster.directory, ignore_errors=True)
+
+
+def served(directory: Path, **options: Any) -> contextlib.AbstractContextManager[LocalCluster]:
+    """Creates a LocalCluster with these options and runs it like `serving`."""
+    return serving(LocalCluster(directory, **options))
+
+
+def drop_everything(client: Cluster) -> None:
+    """Drops all tables, views, types, sequences and schemas."""
+    if drops := [(sql, []) for (sql,) in client.execute(_OWN_OBJECTS).rows]:
+        client.execute_many(drops)
+
+
+def kept_if_failed(directory: Path, run: Callable[[], int]) -> int:
+    """Returns the exit status of `run`, and deletes the directory if it is 0."""
+    failed = 1
+    try:
+        failed = run()
+    finally:
+        if failed:
+            print(f"the data and logs of this run are kept in {directory}")
+        else:
+            shutil.rmtree(directory, ignore_errors=True)
+    return failed
+
+
+def unready(status: dict[str, Any], shards: int, replicas: int, targets: dict[str, int]) -> str:
+    """Describes a missing leader, or a group with fewer than `replicas` replicas at its target slot. Returns "" if
+    there is neither. Groups that are missing from `targets` get their current chosen slot."""
+    groups = {entry["group"]: entry for entry in status["groups"]}
+    missing = [f"s{number}" for number in range(shards + 1) if f"s{number}" not in groups]
+    leaderless = [name for name, entry in groups.items() if not entry["leader"]]
+    if missing or leaderless or "c1" not in groups:
+        return f"no leader of {', '.join(missing + leaderless) or 'c1'}"
+    for name, entry in groups.items():
+        target = targets.setdefault(name, max(replica["chosen_slot"] for replica in entry["replicas"]))
+        present = [replica for replica in entry["replicas"] if replica["applied_slot"] >= target]
+        if replicas and len(present) < replicas:
+            return f"{name} has {len(present)} of {replicas} replicas that keep up"
+    return ""
+
+
+def number_of(node: int | str) -> int:
+    """Converts `n2` or 2 to 2."""
+    return int(str(node).removeprefix("n"))

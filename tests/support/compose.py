@@ -1,0 +1,81 @@
+"""Starts the services of docker/compose.yaml, and sends requests to them."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from nodes.client import Cluster
+from tests.support import composition, containers, postgres
+from tests.support.waiting import TIMEOUT_S
+
+TABLE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)"
+
+
+@contextmanager
+def django_database(directory: Path, compose: composition.Compose, address: str) -> Iterator[None]:
+    """Starts PostgreSQL as its image would: on the usual port, with a database whose owner has the secret password."""
+    settings = compose["services"]["postgres"]["environment"]
+    password = (directory / "secrets" / Path(settings["POSTGRES_PASSWORD_FILE"]).name).read_text().strip()
+    admin = f"host={address} port=5432 user=postgres dbname=postgres"
+    with postgres.server(f"listen_addresses={address}", "port=5432"):
+        with psycopg.connect(admin, autocommit=True) as connection:
+            connection.execute(f"CREATE ROLE {settings['POSTGRES_USER']} LOGIN PASSWORD '{password}'")
+            connection.execute(f"CREATE DATABASE {settings['POSTGRES_DB']} OWNER {settings['POSTGRES_USER']}")
+            access = Path(connection.execute("SHOW hba_file").fetchone()[0])
+            access.write_text("host all postgres 127.0.0.0/8 trust\nhost all all 127.0.0.0/8 scram-sha-256\n")
+            connection.execute("SELECT pg_reload_conf()")
+        yield
+
+
+@contextmanager
+def composed(directory: Path, compose: composition.Compose, *left_out: str) -> Iterator[containers.Containers]:
+    """Starts the services in order. At the end, each must stop on its own signal, with 0 and in its time."""
+    containers.make_secrets(directory)
+    built = os.environ.get("TXSTORE_IMAGE")
+    root = containers.Image(directory / "image", Path(built) if built else None)
+    started = containers.Containers(directory, compose, root, ["postgres", *left_out])
+    codes: dict[str, int] = {}
+    with django_database(directory, compose, started.address("postgres")):
+        try:
+            started.start()
+            yield started
+        finally:
+            codes = started.stop()
+    failed = {name: (code, started[name].words()) for name, code in codes.items() if code}
+    assert not failed, failed
+
+
+def ask(running: containers.Containers, method: str, path: str, body: Any = None) -> tuple[int, str]:
+    """Sends a request with the API token, and returns (status, text)."""
+    token = (running.directory / "secrets" / "api-token").read_text().strip()
+    connection = http.client.HTTPConnection(running.address("web"), 8000, timeout=TIMEOUT_S)
+    headers = {"Host": "localhost:8000", "Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    try:
+        connection.request(method, path, json.dumps(body) if body else None, headers)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+    except OSError as error:
+        return 0, str(error)
+    finally:
+        connection.close()
+
+
+def wait_ready(running: containers.Containers) -> None:
+    def why() -> str:
+        status, text = ask(running, "GET", "/readyz")
+        return "" if status == 200 else text
+
+    containers.wait_until("the cluster is ready", why)
+
+
+def cluster_of(running: containers.Containers, *names: str) -> Cluster:
+    secret = (running.directory / "secrets" / "cluster-secret").read_text().strip()
+    return Cluster.connect(",".join(f"{running.address(name)}:7101" for name in names), secret=secret)

@@ -1,0 +1,38 @@
+"""This pytest plugin provides real clusters. The test files of a folder share one, as long as they break nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.cluster import LocalCluster, served
+
+_SHARED = pytest.StashKey[tuple[LocalCluster, ExitStack]]()
+
+
+@pytest.fixture(scope="module")
+def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Yields three nodes with six shards and no tables. No node may exit unexpectedly.
+
+    The next file of the folder gets the same nodes, unless a test has disturbed them or has failed.
+    """
+    folder, failures = request.node.parent, request.session.testsfailed
+    if _SHARED not in folder.stash:
+        stack = ExitStack()
+        folder.stash[_SHARED] = stack.enter_context(served(tmp_path_factory.mktemp("cluster"))), stack
+        folder.addfinalizer(stack.close)
+    cluster, stack = folder.stash[_SHARED]
+    cluster.clear()
+    yield cluster
+    if cluster.is_disturbed or cluster.unexpected or request.session.testsfailed > failures:
+        del folder.stash[_SHARED]
+        stack.close()
+
+
+@pytest.fixture(autouse=True)
+def _recovered(request: pytest.FixtureRequest) -> None:
+    """Lets `local_cluster` recover from the faults of an earlier test, so that no leader changes during this one."""
+    if "local_cluster" in request.fixturenames and (cluster := request.getfixturevalue("local_cluster")).is_disturbed:
+        cluster.settle()

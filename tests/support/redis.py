@@ -1,0 +1,53 @@
+"""Runs a real Redis server on a free port, in its own directory."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from tests.support.cluster import HOST, free_ports
+from tests.support.processes import tied_to_us
+from tests.support.waiting import TIMEOUT_S, eventually
+
+
+class Redis:
+    """The server keeps nothing on disk. It can be killed and restarted at the same `url`."""
+
+    def __init__(self, folder: str) -> None:
+        (self._port,) = free_ports(1)
+        self.url = f"redis://{HOST}:{self._port}/0"
+        self._folder = folder
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        options = ["--port", str(self._port), "--bind", HOST, "--dir", self._folder, "--save", "", "--appendonly", "no"]
+        self._process = subprocess.Popen([*tied_to_us(), "redis-server", *options], stdout=subprocess.DEVNULL)
+        eventually(self._answers, "redis-server does not answer")
+
+    def kill(self) -> None:
+        assert self._process is not None, "it was started"
+        self._process.kill()
+        self._process.wait(TIMEOUT_S)
+
+    def _answers(self) -> bool:
+        with suppress(OSError), socket.create_connection((HOST, self._port), 1) as connection:
+            connection.sendall(b"PING\r\n")
+            return connection.recv(16) == b"+PONG\r\n"
+        return False
+
+
+@contextmanager
+def redis_server() -> Iterator[Redis]:
+    """Yields a running server, and removes it afterwards."""
+    folder = tempfile.mkdtemp(prefix="txstore-redis-")
+    server = Redis(folder)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.kill()
+        shutil.rmtree(folder)

@@ -1,0 +1,84 @@
+"""Runs a cluster with its SQL server and some users."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports, served
+from tests.support.processes import memory_kb, tied_to_us
+from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.web import WebServer
+
+PASSWORD = "pa\u00adssw\u00f6rd \u2168"  # SASLprep drops the soft hyphen, and turns the numeral into IX
+_MAKE_USERS = f"""
+from django.contrib.auth.models import Group, User
+for name, groups in {{"reader": ["readers"], "writer": ["writers"], "guessed": ["readers"], "nobody": []}}.items():
+    User.objects.create_user(name, password={PASSWORD!a}).groups.set(Group.objects.filter(name__in=groups))
+"""
+
+
+class SqlServer:
+    """`variables` are added to its environment."""
+
+    def __init__(self, cluster: LocalCluster, **variables: str) -> None:
+        self.cluster, self.web = cluster, WebServer(cluster)
+        (self.port,) = free_ports(1)
+        self.log = cluster.directory / "logs" / f"sql{self.port}"
+        self._variables = {"TXSTORE_HOME": str(cluster.directory), "TXSTORE_SQL_PORT": str(self.port), **variables}
+
+    def __enter__(self) -> SqlServer:
+        self.web.prepare()
+        with self.log.open("ab") as log:
+            command, environment = [*tied_to_us(), sys.executable, "-m", "txstore.pgwire"], os.environ | self._variables
+            self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
+        eventually(lambda: self._answers() or self.process.poll() is not None)
+        assert self.process.poll() is None, self.log.read_text()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.process.terminate()
+        self.process.wait(TIMEOUT_S)
+        assert self.log.read_text() == "", "the server logs only its bugs"
+
+    def _answers(self) -> bool:
+        with contextlib.suppress(psycopg.OperationalError), self.connect():
+            return True
+        return False
+
+    def options(self, user: str = "admin") -> dict[str, Any]:
+        password = self.web.password if user == "admin" else PASSWORD
+        return {"host": HOST, "port": self.port, "user": user, "password": password, "dbname": "txstore"}
+
+    def connect(self, user: str = "admin", **options: Any) -> psycopg.Connection[Any]:
+        return psycopg.connect(**{**self.options(user), "autocommit": True, **options})
+
+    def environment(self) -> dict[str, str]:
+        """Returns the variables with which PostgreSQL's programs connect."""
+        names = {"host": "PGHOST", "port": "PGPORT", "user": "PGUSER", "password": "PGPASSWORD", "dbname": "PGDATABASE"}
+        return {**os.environ, **{names[name]: str(value) for name, value in self.options().items()}}
+
+    def resident_mb(self) -> int:
+        return memory_kb(self.process.pid, "VmRSS") >> 10
+
+    def descriptors(self) -> int:
+        return len(list(Path(f"/proc/{self.process.pid}/fd").iterdir()))
+
+    def shell(self, code: str) -> None:
+        self.web.manage("shell", "--verbosity", "0", "-c", code)
+
+    def add_users(self) -> None:
+        self.shell(_MAKE_USERS)
+
+
+@contextlib.contextmanager
+def site(directory: Path, **shape: Any) -> Iterator[SqlServer]:
+    with served(directory, **shape) as cluster, SqlServer(cluster) as server:
+        yield server

@@ -1,0 +1,93 @@
+"""This pytest plugin fixes what could differ between two runs: the seeds, and the order of the tests.
+
+The markers in pyproject.toml choose a test's tier, and docs/development.md has the rules.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Generator, Iterable
+from typing import Any
+
+import hypothesis
+import pytest
+from xdist.scheduler import LoadScopeScheduling
+
+from nodes.helpers.priority import KEEP_PRIORITY
+
+FIXED_SEED = 0
+SLOW_FOLDERS = (
+    "tests/e2e/",
+    "tests/pgwire/",
+    "tests/sim/",
+    "tests/sql/",
+)  # they start first, and the others fill the end
+
+
+def long(*values: Any, id: str | None = None) -> Any:
+    """Moves one case of a parametrized test to `make test-long`."""
+    return pytest.param(*values, marks=pytest.mark.long, id=id)
+
+
+def sampled(values: Iterable[Any], every: int) -> list[Any]:
+    """Keeps the first of each `every` values of one parameter in `make test`, and moves the others to the long tier."""
+    return [long(value) if index % every else value for index, value in enumerate(values)]
+
+
+@pytest.fixture(scope="session")
+def seed(pytestconfig: pytest.Config) -> int:
+    """Returns FIXED_SEED, or a fresh seed in `make fuzz`."""
+    return pytestconfig.getoption("seed")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--seed", type=int, default=FIXED_SEED, help="the seed of all randomized tests")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Gives Hypothesis the seed, and keeps it from using the clock or the examples of earlier runs."""
+    config.option.hypothesis_seed = str(config.getoption("seed"))
+    unhurried = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}
+    hypothesis.settings.register_profile("seeded", database=None, derandomize=False, print_blob=True, **unhurried)
+    hypothesis.settings.load_profile("seeded")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+    """Adds the implied markers before `-m` selects the tests, and sorts them after pytest-django has."""
+    for item in items:
+        if item.get_closest_marker("alone"):
+            item.add_marker("long")
+        if hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
+            item.add_marker("fuzz")
+    yield
+    items.sort(key=lambda item: (not item.nodeid.startswith(SLOW_FOLDERS), item.path.parent))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """A node gives a long statement only the CPU time that nobody else wants, and other tests would leave it none."""
+    os.environ[KEEP_PRIORITY] = "" if item.get_closest_marker("alone") else "1"
+
+
+class FolderScheduling(LoadScopeScheduling):
+    """Gives all tests of a folder to one worker, so the tests that share a cluster always run in the same order."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return nodeid.partition("::")[0].rpartition("/")[0]
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FolderScheduling:
+    return FolderScheduling(config, log)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Prints the command that replays each failed test."""
+    failed = {report.nodeid for kind in ("failed", "error") for report in terminalreporter.stats.get(kind, ())}
+    if failed:
+        terminalreporter.section("to replay")
+    for nodeid in sorted(failed):
+        options = shlex.join(["--seed", str(config.getoption("seed")), nodeid])
+        terminalreporter.line(f"PYTHONHASHSEED=0 .venv/bin/python -m pytest {options}")
