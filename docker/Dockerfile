@@ -1,4 +1,4 @@
-# All programs of txstore share this image, and a container's command selects one (docs/docker.md). tests/e2e/image.py
+# All programs of txstore share this image, and a container's command selects one (docs/docker.md). tests/support/image.py
 # executes this file without Docker, so use only the instructions that it supports.
 FROM debian:bookworm-slim AS base
 RUN apt-get update && \

@@ -21,7 +21,8 @@ from typing import Any
 from benchmarks.coordination import systems
 from benchmarks.coordination.systems import KEYS, WRITERS, Client
 from tests.support.cluster import ROOT
-from tests.support.sql_server import WAIT_S, SqlServer, site
+from tests.support.sql_server import SqlServer, site
+from tests.support.waiting import TIMEOUT_S
 
 BAR = 2.0  # times etcd's
 PAUSE_S = 0.01  # between two notifications
@@ -63,7 +64,7 @@ def compare(connect: dict[str, Callable[[], Client]], rounds: int, count: int) -
         time.sleep(PAUSE_S)
         text, begun = next(numbers), time.perf_counter()
         client.notify(text)
-        while (arrival := heard.get(timeout=WAIT_S))[0] != text:
+        while (arrival := heard.get(timeout=TIMEOUT_S))[0] != text:
             pass
         return arrival[1] - begun
 
@@ -104,7 +105,7 @@ def _load(connect: Callable[[], Client]) -> ExitStack:
     for _ in range(WRITERS):
         (writer := processes.Process(target=systems.write_steadily, args=(connect, ready), daemon=True)).start()
         stack.callback(writer.kill)
-    ready.wait(WAIT_S)
+    ready.wait(TIMEOUT_S)
     return stack
 
 
@@ -121,7 +122,7 @@ def serve_many(server: SqlServer) -> None:
         for number in range(-1, -4, -1):
             begun = time.perf_counter()
             sender.execute("NOTIFY many")
-            assert all(list(each.notifies(timeout=WAIT_S, stop_after=1)) for each in sessions)
+            assert all(list(each.notifies(timeout=TIMEOUT_S, stop_after=1)) for each in sessions)
             notified = time.perf_counter()
             sender.execute("INSERT INTO counters VALUES (%s, 0)", [number])
             assert all(any(b'"id":%d' % number in line for line in each) for each in streams)
@@ -131,7 +132,7 @@ def serve_many(server: SqlServer) -> None:
 
 def _stream(server: SqlServer) -> Any:
     host, _, port = server.web.address.rpartition(":")
-    with socket.create_connection((host, int(port)), WAIT_S) as connection:
+    with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
         headers = f"Host: {host}\r\nAuthorization: Bearer {server.web.token}\r\nAccept: text/event-stream\r\n"
         connection.sendall(f"GET /api/v1/changes/counters HTTP/1.1\r\n{headers}\r\n".encode())
         stream = connection.makefile("rb")

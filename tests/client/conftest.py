@@ -12,6 +12,7 @@ from nodes.client.threads import Threads
 from tests.client.blocks import play_blocks
 from tests.client.environments import Awaited, Still, StillLoop
 from tests.client.fake_node import SECRET, FakeNode
+from tests.support.waiting import TIMEOUT_S
 
 
 class StillThreads(Still, Threads):
@@ -51,7 +52,7 @@ def client(form: str, surroundings: Still) -> Iterator[Callable[..., Any]]:
     def make(*nodes: FakeNode, **options: Any) -> Cluster | Awaited:
         addresses = ",".join(f"{host}:{port}" for host, port in (each.address for each in nodes))
         own = type(surroundings)(surroundings.sleeps)
-        options = {"timeout": 5.0, "secret": SECRET, "surroundings": own, **options}
+        options = {"timeout": 5.0, "connect_timeout": TIMEOUT_S, "secret": SECRET, "surroundings": own, **options}
         if form == "blocking":
             clients.append(Cluster.connect(addresses, **options))
         else:

@@ -22,6 +22,7 @@ from tests.client.fake_node import (
     silent,
     silent_after_named,
 )
+from tests.support.waiting import TIMEOUT_S
 
 MakeNode = Callable[..., FakeNode]
 Play = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
@@ -43,7 +44,9 @@ def play(request: pytest.FixtureRequest) -> Play:
 
 def connect(*nodes: FakeNode, **options: Any) -> aio.Cluster:
     addresses = ",".join("{}:{}".format(*each.address) for each in nodes)
-    return aio.Cluster.connect(addresses, **{"secret": SECRET, "timeout": 30.0, **options})
+    return aio.Cluster.connect(
+        addresses, **{"secret": SECRET, "timeout": TIMEOUT_S, "connect_timeout": TIMEOUT_S, **options}
+    )
 
 
 async def until(node: FakeNode, condition: Callable[[FakeNode], bool]) -> None:
@@ -141,9 +144,11 @@ def test_a_time_limit_around_a_call_cancels_it(node: MakeNode, play: Play) -> No
 
     async def scene() -> None:
         async with connect(n1) as cluster:
+            call = asyncio.create_task(cluster.execute("UPDATE"))
+            await until(n1, has_calls)
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.1):
-                    await cluster.execute("UPDATE")
+                    await call
             assert (await cluster.execute("UPDATE")).row_count == 1
 
     play(scene)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -90,20 +90,9 @@ def test_calls_are_spread_over_the_nodes(node: MakeNode, client: MakeClient) -> 
 
 def test_threads_get_their_own_answers(node: MakeNode, client: MakeClient) -> None:
     cluster = client(node(1), node(2))
-    wrong: list[Any] = []
-
-    def run(thread: int) -> None:
-        for step in range(20):
-            param = thread * 100 + step
-            if cluster.execute("SELECT $1", [param]).rows[0][1] != param:
-                wrong.append(param)
-
-    threads = [threading.Thread(target=run, args=(number,)) for number in range(8)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join(10)
-    assert wrong == []
+    with ThreadPoolExecutor(8) as threads:
+        answers = threads.map(lambda number: cluster.execute("SELECT $1", [number]).rows[0][1], range(160))
+        assert list(answers) == list(range(160))
 
 
 def test_a_dead_node_is_skipped(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
@@ -122,6 +111,7 @@ def test_the_client_reconnects_to_a_restarted_node(node: MakeNode, client: MakeC
     assert n1.questions == []
 
 
+@pytest.mark.alone
 def test_no_call_is_sent_to_a_node_that_stopped_while_idle(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +187,7 @@ def test_the_client_resolves_an_outcome_that_the_gateway_does_not_know(node: Mak
     assert client(n1, n2).submit(Request([Statement("UPDATE")], 5_000)).results_lost
 
 
+@pytest.mark.alone
 def test_an_attempt_is_fenced_elsewhere_if_its_node_falls_silent_after_naming_it(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +200,7 @@ def test_an_attempt_is_fenced_elsewhere_if_its_node_falls_silent_after_naming_it
     assert [each.fence for each in n2.questions] == [True]
 
 
+@pytest.mark.alone
 def test_a_node_that_says_nothing_at_all_leaves_the_outcome_unknown(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, silent), node(2)
     with pytest.raises(OutcomeUnknown) as caught:
@@ -217,6 +209,7 @@ def test_a_node_that_says_nothing_at_all_leaves_the_outcome_unknown(node: MakeNo
     assert n2.calls == []
 
 
+@pytest.mark.alone
 def test_a_read_does_not_wait_for_a_silent_node(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

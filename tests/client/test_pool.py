@@ -126,15 +126,15 @@ def test_a_connection_that_was_idle_for_too_long_is_closed(
 ) -> None:
     gate = Gate()
     n1 = node(1, gate)
-    cluster = client(n1, idle_timeout=60.0)
+    cluster = client(n1, idle_timeout=6_000.0)
     calls = call_all(threads, cluster, 5)
     n1.until(lambda _: len(gate.waiting) == 5)
     gate.open()
     assert [call.result().row_count for call in calls] == [1] * 5
-    surroundings.sleeps.append(59.0)
+    surroundings.sleeps.append(5_800.0)
     cluster.execute("SELECT 1")
     assert n1.open_connections == 5
-    surroundings.sleeps.append(30.0)
+    surroundings.sleeps.append(3_000.0)
     cluster.execute("SELECT 1")
     n1.until(lambda _: n1.open_connections == 1)
     assert n1.connections == 5
@@ -154,6 +154,7 @@ def test_connections_are_replaced_when_the_credential_changes(
         assert n1.connections == connections
 
 
+@pytest.mark.alone
 def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
     n1, n2 = node(1, greet=hangs), node(2)
     cluster = client(n1, n2, connect_timeout=0.1)
@@ -173,6 +174,7 @@ def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClie
     assert {cluster.execute("SELECT 1").rows[0][0] for _ in range(4)} == {1, 2}
 
 
+@pytest.mark.alone
 def test_a_silent_node_is_abandoned_early_and_its_idle_connections_are_distrusted(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +187,7 @@ def test_a_silent_node_is_abandoned_early_and_its_idle_connections_are_distruste
     assert cluster.query("SELECT 1")[0][0] == 2
 
 
+@pytest.mark.alone
 def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -121,10 +121,10 @@ def test_a_client_gives_up_on_a_server_that_is_not_a_node(play: Scene, form: Cal
             writer.write(b"220 mail.example.org ready\r\n")
 
         port = free_ports(1)[1]
-        for answer, reason in ((lambda *_: None, "in time"), (chatter, "at most 1024")):
+        for answer, reason, seconds in ((lambda *_: None, "in time", 0.2), (chatter, "at most 1024", TIMEOUT_S)):
             server = await asyncio.start_server(answer, "127.0.0.1", port)
             with pytest.raises(Unreachable, match=reason):
-                await by.open(port, seconds=0.2)
+                await by.open(port, seconds=seconds)
             server.close()
             await server.wait_closed()
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from nodes.helpers.priority import KEEP_PRIORITY
 from tests.support import composition, image, logs
 from tests.support.cluster import ROOT
 from tests.support.processes import tied_to_us
@@ -190,6 +191,7 @@ class Containers:
         settings = self.root.settings
         environment = dict(settings.environment) if ours else {"PATH": "/usr/bin:/bin"}
         environment |= {"HOSTNAME": name} | {key: str(value) for key, value in service.get("environment", {}).items()}
+        environment[KEEP_PRIORITY] = os.environ.get(KEEP_PRIORITY, "")
         given = [word for pair in environment.items() for word in ("--setenv", *self._command(name, list(pair)))]
         command = ENTRY_POINTS.get(name, []) + self._command(name, service.get("command") or settings.command)
         user, become = _as_user(ours and self.root.built is not None)

@@ -24,6 +24,7 @@ def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
         folder.stash[_SHARED] = stack.enter_context(served(tmp_path_factory.mktemp("cluster"))), stack
         folder.addfinalizer(stack.close)
     cluster, stack = folder.stash[_SHARED]
+    cluster.settle()
     cluster.clear()
     yield cluster
     if cluster.is_disturbed or cluster.unexpected or request.session.testsfailed > failures:

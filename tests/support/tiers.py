@@ -14,6 +14,7 @@ import hypothesis
 import pytest
 from xdist.scheduler import LoadScopeScheduling
 
+from nodes.compiled import INTERPRETED
 from nodes.helpers.priority import KEEP_PRIORITY
 
 FIXED_SEED = 0
@@ -88,6 +89,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     failed = {report.nodeid for kind in ("failed", "error") for report in terminalreporter.stats.get(kind, ())}
     if failed:
         terminalreporter.section("to replay")
+    variables = [f"{name}={os.environ[name]}" for name in ("PYTHONHASHSEED", INTERPRETED) if name in os.environ]
     for nodeid in sorted(failed):
-        options = shlex.join(["--seed", str(config.getoption("seed")), nodeid])
-        terminalreporter.line(f"PYTHONHASHSEED=0 .venv/bin/python -m pytest {options}")
+        command = [".venv/bin/python", "-m", "pytest", "--seed", str(config.getoption("seed")), nodeid]
+        terminalreporter.line(shlex.join([*variables, *command]))

@@ -242,12 +242,12 @@ def test_a_result_that_is_too_large_is_refused(site: Site, alice: Door) -> None:
 
 
 def test_statements_and_lock_waits_end_at_the_requests_timeout(site: Site, alice: Door) -> None:
-    slow = {"database": "billing", "sql": "SELECT pg_sleep(5)"}  # the default timeout would let it finish
-    problem = check_problem(send(alice, slow, timeout_ms=1_000), 503, "unavailable", "57014")
+    slow = {"database": "billing", "sql": "SELECT pg_sleep(8)"}  # the default timeout would let it finish
+    problem = check_problem(send(alice, slow, timeout_ms=4_000), 503, "unavailable", "57014")
     assert (problem["statement"], problem["database"]) == (0, "billing")
     with psycopg.connect(site.servers["billing"].address) as other:
         other.execute("UPDATE accounts SET balance = 1 WHERE id = 11")
-        check_problem(send(alice, add(1, 11, "billing"), timeout_ms=1_000), 409, "lock_not_available", "55P03")
+        check_problem(send(alice, add(1, 11, "billing"), timeout_ms=4_000), 409, "lock_not_available", "55P03")
         other.rollback()
 
 

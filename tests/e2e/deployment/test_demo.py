@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -69,6 +71,14 @@ def has_rows(client: Cluster, table: str, least: int) -> bool:
         return bool(client.query(f"SELECT COUNT(*) FROM {table}")[0][0] >= least)
     except BadRequest:
         return False
+
+
+def test_the_commands_that_up_prints_work(running: Up) -> None:
+    curl = re.search(r"^ *(curl .*)$", running.said(), re.MULTILINE)[1]
+    answer = json.loads(subprocess.run(["sh", "-c", curl], capture_output=True, check=True, timeout=TIMEOUT_S).stdout)
+    assert len(answer["nodes"]) == 3
+    psql = re.search(r"^ *(PGPASSWORD=.*)$", running.said(), re.MULTILINE)[1]
+    assert subprocess.check_output(["sh", "-c", f"{psql} -Atc 'SELECT 6 * 7'"], timeout=TIMEOUT_S) == b"42\n"
 
 
 def test_a_node_is_killed_and_comes_back_and_the_proof_holds(running: Up) -> None:

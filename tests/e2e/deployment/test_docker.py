@@ -143,7 +143,7 @@ def test_a_service_sees_its_own_secrets_and_its_own_networks_and_cannot_write_it
     assert seen.stderr.count("Read-only file system") == 1
 
 
-def test_a_node_that_is_stopped_hands_over_ends_with_0_and_comes_back_with_its_data(running):
+def test_a_node_that_is_stopped_ends_with_0_and_comes_back_with_its_data(running):
     wait_ready(running)
     with cluster_of(running, "n2", "n3") as others:
         running["n1"].signal(signal.SIGTERM)

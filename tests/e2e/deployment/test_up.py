@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import shlex
 import signal
 import subprocess
@@ -103,15 +101,10 @@ def test_up_ends_with_the_make_that_started_it(home, tmp_path):
 
 
 @pytest.mark.long
-def test_up_prints_a_working_command_restarts_nodes_and_runs_again(home, start):
+def test_up_restarts_nodes_and_runs_again(home, start):
     variables = ports()
     first = start(**variables)
     first.wait_ready()
-    curl = re.search(r"^ *(curl .*)$", first.said(), re.MULTILINE)[1]
-    answer = json.loads(subprocess.run(["sh", "-c", curl], capture_output=True, check=True, timeout=TIMEOUT_S).stdout)
-    assert len(answer["nodes"]) == 3
-    psql = re.search(r"^ *(PGPASSWORD=.*)$", first.said(), re.MULTILINE)[1]
-    assert subprocess.check_output(["sh", "-c", f"{psql} -Atc 'SELECT 6 * 7'"], timeout=TIMEOUT_S) == b"42\n"
     door = Door(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", home.api_token())
     eventually(lambda: door.ask("GET", "/api/v1/health").body["state"] == "ok")
     killed = node_pid(home, 2)

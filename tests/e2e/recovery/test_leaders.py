@@ -71,8 +71,8 @@ def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, c
     local_cluster.pause(down)
     try:
         time.sleep(2)  # longer than an election timeout
-        with pytest.raises(Unavailable, match="leader has not changed"):
-            client.transfer_leader(group, down, timeout=1.0)
+        with local_cluster.operator(leader) as operator, pytest.raises(Unavailable, match="leader has not changed"):
+            operator.transfer_leader(group, down, timeout=4.0)
         count_up(client, local_cluster.shards)
         assert local_cluster.leader_of(group) == leader
     finally:
@@ -95,3 +95,11 @@ def test_leaders_are_spread_again_after_a_node_was_killed(local_cluster: LocalCl
     expected = wanted | {chosen: 3}  # n2 was never down, so the manual transfer stays in effect
     eventually(lambda: leaders(local_cluster) == expected, lambda: f"{leaders(local_cluster)}")
     count_up(client, local_cluster.shards)
+
+
+@pytest.mark.alone
+def test_a_node_that_is_stopped_hands_over_before_it_ends(local_cluster: LocalCluster) -> None:
+    """A node waits only a second for that. Without it, the others would begin their elections after its end."""
+    assert local_cluster.stop(1) == 0
+    known = [group for node in (2, 3) for group in local_cluster.statistics(node)["groups"]]
+    assert {group["group"] for group in known if group["leader"] in (2, 3)} == {group["group"] for group in known}

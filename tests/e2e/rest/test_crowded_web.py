@@ -159,7 +159,7 @@ def test_an_incomplete_request_loses_its_connection(
     assert not answer or b" 400 " in answer or b" 401 " in answer, answer
 
 
-@pytest.mark.parametrize("requests", [0, 1])
+@pytest.mark.parametrize("requests", [0, long(1)])
 @pytest.mark.parametrize("rest", [b"", long(b"\r\n")], ids=["silence", "an empty line"])
 def test_an_idle_connection_is_closed_without_an_answer(strict: WebServer, requests: int, rest: bytes) -> None:
     """A browser opens connections in advance. It would mistake an answer for the response to its next request."""
@@ -250,12 +250,17 @@ def test_a_request_ends_at_the_servers_timeout(strict: WebServer, tokens: dict[s
     check_problem(answer, 504, "outcome_unknown")
 
 
-def test_idle_connections_keep_nobody_out(strict: WebServer, tokens: dict[str, str]) -> None:
-    door = Door(strict.address, tokens["modest"])
+@pytest.fixture
+def narrow(local_cluster: LocalCluster) -> Iterator[WebServer]:
+    """This server allows 64 connections, and never times out."""
+    yield from served(local_cluster, TXSTORE_WEB_CONNECTIONS="64", TXSTORE_WEB_READ_S=FOR_EVER)
+
+
+def test_idle_connections_keep_nobody_out(narrow: WebServer, tokens: dict[str, str]) -> None:
     with ExitStack() as held:
         for _ in range(500):
-            held.enter_context(closing(connect(strict)))
-        assert door.rows("SELECT v FROM rows WHERE id = 2") == [[0]]
+            held.enter_context(closing(connect(narrow)))
+        assert Door(narrow.address, tokens["modest"]).rows("SELECT v FROM rows WHERE id = 2") == [[0]]
 
 
 @pytest.mark.long

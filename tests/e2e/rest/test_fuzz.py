@@ -62,17 +62,7 @@ def fuzz(web: WebServer, folder: Path, seed: int) -> subprocess.CompletedProcess
     settings = ROOT / "tests" / "e2e" / "fuzz" / "schemathesis.toml"
     command = [sys.executable, "-m", "schemathesis.cli", "--config-file", str(settings), "run"]
     command += [f"http://{web.address}/api/schema/", "--header", f"Authorization: Bearer {web.token}"]
-    command += [
-        "--checks",
-        "all",
-        "--seed",
-        str(seed),
-        "--max-examples",
-        str(EXAMPLES),
-        "--suppress-health-check",
-        "too_slow",
-        "--no-color",
-    ]
+    command += ["--checks", "all", "--seed", str(seed), "--max-examples", str(EXAMPLES), "--no-color"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
 

@@ -57,19 +57,28 @@ def syncs_of(cluster: LocalCluster) -> int:
     return sum(int(cluster.statistics(node)["journal"]["fdatasync"]) for node in cluster.numbers)
 
 
+@pytest.fixture(params=[pytest.param(False, id="entries"), pytest.param(True, id="syncs", marks=pytest.mark.alone)])
+def is_quiet(request: pytest.FixtureRequest) -> bool:
+    """The oracle's reservations add entries and syncs as time passes, so their limits need a quiet machine."""
+    return request.param
+
+
 @pytest.mark.usefixtures("costly")
-def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalCluster) -> None:
+def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalCluster, is_quiet: bool) -> None:
     """This holds for snapshot reads and for locking reads."""
     for read_only in (True, False):
         statement = "SELECT value FROM cost WHERE id = 1" + ("" if read_only else " FOR SHARE")
         entries, syncs = counted(local_cluster, lambda client, sql=statement: client.execute(sql))
         assert all(count <= MARKS for count in entries.values()), entries
-        assert syncs < MANY / 2
+        if is_quiet:
+            assert syncs < MANY / 2
 
 
 @pytest.mark.usefixtures("costly")
 @pytest.mark.parametrize("locking", ["", long(" FOR SHARE"), long(" FOR UPDATE")])
-def test_an_interactive_transaction_that_only_reads_writes_no_entry(local_cluster: LocalCluster, locking: str) -> None:
+def test_an_interactive_transaction_that_only_reads_writes_no_entry(
+    local_cluster: LocalCluster, locking: str, is_quiet: bool
+) -> None:
     """It spans several shards, and its home logs no decision either."""
 
     def read(client: Cluster) -> None:
@@ -82,8 +91,9 @@ def test_an_interactive_transaction_that_only_reads_writes_no_entry(local_cluste
     before = all_slots(local_cluster)["c1"]
     entries, syncs = counted(local_cluster, read)
     assert all(count <= MARKS for count in entries.values()), entries
-    assert all_slots(local_cluster)["c1"] - before < MANY / 2
-    assert syncs < MANY
+    if is_quiet:
+        assert all_slots(local_cluster)["c1"] - before < MANY / 2
+        assert syncs < MANY
 
 
 @pytest.mark.usefixtures("costly")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -115,6 +116,13 @@ def test_a_dropped_table_can_be_read_as_of_an_earlier_time(local_cluster: LocalC
                     for _ in range(3):
                         assert client.query(sql, as_of=put_at)[:] == [[1, 10], [2, 20]]
     with local_cluster.client() as client:
-        ago = ids.time_at(client.execute_many([("SELECT name FROM gone", ())]).ts) - ids.time_at(put_at)
-        assert client.query("SELECT count(*) FROM gone", as_of=ago - timedelta(seconds=LIVES_S / 4))[:] == [[2]]
+
+        def count_by_age() -> list[list[int]]:
+            """An age names a later moment the later it arrives. After the DROP, no table has the column."""
+            ago = ids.time_at(client.execute_many([("SELECT name FROM gone", ())]).ts) - ids.time_at(put_at)
+            with suppress(BadRequest):
+                return client.query("SELECT count(id) FROM gone", as_of=ago - timedelta(seconds=LIVES_S / 4))[:]
+            return []
+
+        assert eventually(count_by_age) == [[2]]
         client.execute("DROP TABLE gone")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -14,8 +15,9 @@ from nodes.errors import BadRequest, Unavailable
 from nodes.requests import Table
 from tests.monitoring.selfcheck import broken_store
 from tests.monitoring.selfcheck.broken_store import BrokenStore
+from tests.support.waiting import eventually
 
-LONG_S = 20.0
+ANY = ".+"
 
 
 def findings(store: Any, *workloads: str, seconds: float = 1.0) -> dict[str, Finding]:
@@ -23,62 +25,59 @@ def findings(store: Any, *workloads: str, seconds: float = 1.0) -> dict[str, Fin
     return {each.workload: each for each in run(store, Wishes(seconds, 3, chosen))}
 
 
-def found(fault: str, *workloads: str) -> dict[str, set[str]]:
-    """Returns the anomaly names by workload. The bugs are intermittent, so it repeats until all workloads fail."""
-    names: dict[str, set[str]] = {}
-    for _ in range(int(LONG_S)):
-        for name, finding in findings(BrokenStore(fault), *workloads).items():
+def must_find(fault: str, wanted: dict[str, str]) -> None:
+    """Runs the workloads until each has named an anomaly that matches its pattern. The bugs need racing threads."""
+    missing = dict(wanted)
+
+    def are_found() -> bool:
+        for name, finding in findings(BrokenStore(fault), *missing).items():
             if finding.state == FAIL:
                 assert finding.anomalies, "a failure lists its anomalies"
-                names.setdefault(name, set()).update(finding.words.split(", "))
-        if names.keys() == set(workloads):
-            break
-    return names
+                if any(re.fullmatch(wanted[name], anomaly) for anomaly in finding.words.split(", ")):
+                    del missing[name]
+        return not missing
+
+    eventually(are_found, lambda: missing)
 
 
 @pytest.mark.parametrize("fault", [broken_store.SOUND, broken_store.UNSURE])
 def test_a_store_that_keeps_its_promises_has_no_anomaly(fault: str) -> None:
     """On a busy machine a workload may not get to do anything: then it says so, and is run again."""
     happened: set[str] = set()
-    for _ in range(int(LONG_S)):
+
+    def have_all_run() -> bool:
         told = findings(BrokenStore(fault))
         assert worst_of(told.values()) in (OK, UNKNOWN), [finding.anomalies for finding in told.values()]
         assert all((each.state == OK) == (each.happened > 0) == (each.words == "no anomaly") for each in told.values())
-        happened |= {name for name, finding in told.items() if finding.happened}
-        if happened == set(WORKLOADS):
-            break
-    assert happened == set(WORKLOADS)
+        happened.update(name for name, finding in told.items() if finding.happened)
+        return happened == set(WORKLOADS)
+
+    eventually(have_all_run)
 
 
 def test_stale_snapshots_are_found() -> None:
-    names = found(broken_store.STALE, "list-append", "bank", "register", "long-fork", "causal-reverse")
-    assert len(names) == 5
-    for name in ("list-append", "causal-reverse", "long-fork"):
-        assert any(each.endswith(("-realtime", "-process")) for each in names[name]), names
+    out_of_order = dict.fromkeys(("list-append", "causal-reverse", "long-fork"), ".+-(realtime|process)")
+    must_find(broken_store.STALE, {"bank": ANY, "register": ANY, **out_of_order})
 
 
 def test_lost_acknowledged_transactions_are_found() -> None:
-    assert len(found(broken_store.FORGETS, "list-append", "bank", "register", "causal-reverse")) == 4
+    must_find(broken_store.FORGETS, dict.fromkeys(("list-append", "bank", "register", "causal-reverse"), ANY))
 
 
 def test_halves_of_transactions_are_found() -> None:
-    names = found(broken_store.HALVES, "bank", "list-append")
-    assert "broken-invariant" in names["bank"]
-    assert names["list-append"]
+    must_find(broken_store.HALVES, {"bank": "broken-invariant", "list-append": ANY})
 
 
 def test_write_skew_is_found_for_rows_and_for_predicates() -> None:
-    names = found(broken_store.SNAPSHOTS, "write-skew", "predicate")
-    assert names["write-skew"] & {"G2-item", "lost-update"}
-    assert "G2" in names["predicate"]
+    must_find(broken_store.SNAPSHOTS, {"write-skew": "G2-item|lost-update", "predicate": "G2"})
 
 
 def test_constraints_that_do_not_hold_are_found() -> None:
-    assert found(broken_store.LAX, "unique", "foreign-key").keys() == {"unique", "foreign-key"}
+    must_find(broken_store.LAX, {"unique": ANY, "foreign-key": ANY})
 
 
 def test_a_refused_transaction_that_took_effect_is_found() -> None:
-    assert "G1a" in found(broken_store.LIES, "list-append")["list-append"]
+    must_find(broken_store.LIES, {"list-append": "G1a"})
 
 
 class Refusing(BrokenStore):

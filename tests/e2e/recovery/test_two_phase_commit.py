@@ -1,0 +1,48 @@
+"""Kills all nodes while a transaction is prepared on two shards and has no decision."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from nodes.client import Cluster
+from nodes.requests import ABORTED, IN_DOUBT
+from tests.support import bank
+from tests.support.cluster import served
+from tests.support.waiting import eventually
+
+
+def prepared_shards(client: Cluster) -> set[str]:
+    return {doubt.shard for each in client.transactions(IN_DOUBT).transactions for doubt in each.doubts}
+
+
+def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_shards(tmp_path: Path) -> None:
+    """With five nodes, the coordinator group can lose its majority while two shards keep theirs."""
+    with served(tmp_path, nodes=5, shards=5, restart_s=None) as cluster, ThreadPoolExecutor(1) as thread:
+        members = {group["group"]: group["members"] for group in cluster.status()["groups"]}
+        deciders = members["c1"][:2]
+        others = [node for node in cluster.numbers if node not in deciders]
+        rows = {f"s{shard}": row for shard, row in bank.counter_ids(cluster.shards).items()}
+        shards = {shard for shard in rows if set(members[shard][:2]) <= set(others)}
+        assert len(shards) == 2
+        steps = [(bank.COUNT_UP, [rows[shard]]) for shard in sorted(shards)]
+        with cluster.client(*others) as client:
+            bank.create(client, cluster.shards)
+            txn = client.transaction()
+            txn.begin()
+            txn.execute_many(steps)
+            cluster.kill(*deciders)
+            commit = thread.submit(txn.commit)
+            eventually(lambda: prepared_shards(client) == shards)
+
+            cluster.kill(*others)
+            for node in others:
+                cluster.start(node)
+            eventually(lambda: prepared_shards(client) == shards, "the shards have forgotten their votes")
+
+            for node in deciders:
+                cluster.start(node)
+            cluster.wait_ready()
+            eventually(lambda: not prepared_shards(client))
+            assert (client.fate(txn.id).state, commit.exception() is None) == (ABORTED, False)
+            assert [result.rows for result in client.execute_many(steps).results] == [[[1]], [[1]]]
