@@ -18,12 +18,8 @@ from nodes.compiled import INTERPRETED
 from nodes.helpers.priority import KEEP_PRIORITY
 
 FIXED_SEED = 0
-SLOW_FOLDERS = (
-    "tests/e2e/",
-    "tests/pgwire/",
-    "tests/sim/",
-    "tests/sql/",
-)  # they start first, and the others fill the end
+# These start first, so that short folders remain to fill the end of a run.
+SLOW_FOLDERS = ("tests/sim/", "tests/pgwire/", "tests/e2e/", "tests/sql/")
 
 
 def long(*values: Any, id: str | None = None) -> Any:
@@ -64,7 +60,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
         if hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("fuzz")
     yield
-    items.sort(key=lambda item: (not item.nodeid.startswith(SLOW_FOLDERS), item.path.parent))
+    items.sort(key=lambda item: ([not item.nodeid.startswith(each) for each in SLOW_FOLDERS], item.path.parent))
 
 
 @pytest.hookimpl(tryfirst=True)
