@@ -6,6 +6,7 @@ transactions, contain cycles. A few such objects can hold much memory: a text of
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
 from contextlib import suppress
@@ -14,6 +15,7 @@ from pathlib import Path
 GROWN_BYTES = 8 << 20
 YOUNG = 1  # collecting up to this generation frees the requests' garbage without scanning the large log
 _PAGE = os.sysconf("SC_PAGE_SIZE")
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
 
 
 def collect_from_now_on() -> None:
@@ -35,6 +37,8 @@ class Garbage:
         self._least = min(self._least, now)
         if now - self._least >= GROWN_BYTES:
             gc.collect(YOUNG)
+            if _malloc_trim is not None:  # freed pages that stayed resident would raise the threshold each time
+                _malloc_trim(ctypes.c_size_t(0))
             self._least = resident_bytes()
 
 
