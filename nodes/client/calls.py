@@ -224,11 +224,13 @@ class Calls(BulkCalls, FeedCalls, LockCalls):
     async def cancel(self, id: str, timeout: float | None = None) -> bool:
         """Ends the transaction or read that `running` lists under `id`. Returns False if that came too late: the
         transaction has committed, or the read is over. Only its user and operators may end it."""
-        fate = await self.fence(id, timeout) if is_transaction(id) else None
         found = await self._workload(lambda number, ms: protocol.Cancel(number, id), timeout)
-        if fate is None and found.silent and not found.running:
+        newest = found.running[0].id if found.running else id  # it may have been listed before its first attempt
+        if is_transaction(newest):
+            return (await self.fence(newest, timeout)).state == ABORTED
+        if found.silent and not found.running:
             raise Unavailable(f"n{found.silent[0]} did not answer, so the read may still run there; ask again")
-        return bool(found.running) if fate is None else fate.state == ABORTED
+        return bool(found.running)
 
     async def statistics(self, after: Mapping[int, int] | None = None, timeout: float | None = None) -> Workload:
         """Returns recent statistics in `periods`. `after` maps nodes to the last period that the caller has."""

@@ -125,7 +125,7 @@ class Gateway:
     def _abandon(self, one_shot: OneShot) -> None:
         if self.requests.pop(one_shot, None) is not None:
             self._live[one_shot.user] -= 1
-            one_shot.cancel(TransactionAborted(GONE, sqlstate="57014"))
+            one_shot.cancel(TransactionAborted(GONE, sqlstate="57014"), is_awaited=False)
 
     def _number(self) -> int:
         """Returns a number for a question or a read. It is unique across restarts of this node."""

@@ -110,13 +110,14 @@ class OneShot:
             return await self._read_dropped_tables(self._as_of, failure)
         raise failure
 
-    def cancel(self, error: StoreError) -> None:
-        """Stops the request's work on all nodes. A commit that may have been proposed goes on."""
+    def cancel(self, error: StoreError, is_awaited: bool) -> None:
+        """Stops the request's work on all nodes. A commit that may have been proposed goes on. `is_awaited` says that
+        the client still waits for the outcome."""
         self._cancelled = error
         if self.task is not None:
             self.task.cancel(error)
         if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
-            attempt.abandon()
+            attempt.cancel(is_awaited)
 
     async def _execute(self, past: int = 0) -> Reply | KeyRecord:
         """Plans and runs the statements, and does so again if a table has changed in between."""

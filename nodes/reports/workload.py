@@ -88,7 +88,7 @@ def _cancel(driver: Driver, question: Cancel) -> Workload:
         if question.id in (each.id, each.read_id):
             found = _request(driver, each)
             words = "its user or an operator cancelled the request; nothing happened"
-            each.cancel(TransactionAborted(words, sqlstate="57014"))
+            each.cancel(TransactionAborted(words, sqlstate="57014"), is_awaited=True)
             return Workload([found])
     return Workload()
 

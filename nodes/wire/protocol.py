@@ -313,7 +313,7 @@ class AskSizes(Asked, array_like=True, tag=142):
 
 
 class Cancel(Asked, array_like=True, tag=143):
-    """Stops the one-shot request with this id. The answer lists it if it was running."""
+    """Stops the one-shot request with this id. The answer lists it if it was running. A write also needs a fence."""
 
     number: int
     id: str

@@ -260,9 +260,10 @@ class Attempt:
         self.state = OVER
         self._send_outcome(False, 0)
 
-    def abandon(self) -> None:
-        """Aborts an attempt that nobody waits for, unless its commit may already be proposed."""
-        if self.state != EXECUTING:
+    def cancel(self, is_awaited: bool) -> None:
+        """Aborts the attempt, unless its commit may already be proposed. If its client waits, a one-shard attempt is
+        left to the canceller's fence: only the shard knows the outcome, and a client retries after an unknown one."""
+        if self.state != EXECUTING or (is_awaited and self._finish == COMMIT):
             return
         self._send_outcome(False, 0)
         if self._finish == COMMIT:  # the shard may have appended the commit
