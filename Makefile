@@ -10,7 +10,7 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 # Tests often wait for other processes, so there are more workers than the two cores that they need.
-WORKERS ?= 3
+WORKERS := 3
 # Markers choose the tier of a test (pyproject.toml). The static tests run in `make check`.
 PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durations=10
 

@@ -18,8 +18,11 @@ from nodes.compiled import INTERPRETED
 from nodes.helpers.priority import KEEP_PRIORITY
 
 FIXED_SEED = 0
-# These start first, so that short folders remain to fill the end of a run.
-SLOW_FOLDERS = ("tests/sim/", "tests/pgwire/", "tests/e2e/", "tests/sql/")
+# Two workers get these folders, and the third gets all others. The three take about equally long in each tier.
+FOLDERS_OF_WORKERS = (
+    ("tests/pgwire/", "tests/e2e/data/", "tests/e2e/databases/", "tests/e2e/deployment/"),
+    ("tests/sql/", "tests/e2e/monitoring/", "tests/e2e/rest/", "tests/e2e/transactions/"),
+)
 
 
 def long(*values: Any, id: str | None = None) -> Any:
@@ -60,7 +63,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
         if hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("fuzz")
     yield
-    items.sort(key=lambda item: ([not item.nodeid.startswith(each) for each in SLOW_FOLDERS], item.path.parent))
+    items.sort(key=lambda item: item.path.parent)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -70,10 +73,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 class FolderScheduling(LoadScopeScheduling):
-    """Gives all tests of a folder to one worker, so the tests that share a cluster always run in the same order."""
+    """Gives each worker fixed folders, so that speed does not decide what ran before a test in its process."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return nodeid.partition("::")[0].rpartition("/")[0]
+        return next((folders[0] for folders in FOLDERS_OF_WORKERS if nodeid.startswith(folders)), "others")
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FolderScheduling:
