@@ -209,3 +209,11 @@ def test_wrong_tokens_are_limited_and_right_ones_are_not(api: Any, cluster: Fake
     assert status() == 200
     clock.now += WRONG_TOKENS.period_s
     assert status(**wrong) == 401
+
+
+def test_an_attempt_that_another_overtakes_counts_in_the_same_period(clock: Any) -> None:
+    count = ("overtaken", attempts.Limit(1, 600))
+    earlier = iter([clock.now - 1])
+    assert attempts.Attempt(count).begin() == 0
+    clock.time = lambda: next(earlier, clock.now)
+    assert attempts.Attempt(count).begin() > 0

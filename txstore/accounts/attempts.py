@@ -75,7 +75,8 @@ def _period(cache: BaseCache, key: str, now: float, period_s: int) -> float:
     """Returns the end of the current period. Concurrent callers get the same answer."""
     cache.add(key, now + period_s, period_s)
     until = float(cache.get(key, now + period_s))
-    if not now < until <= now + period_s:  # the period has ended, or the clock was set back
+    # The clock is read again, because another caller may have begun the period after `now`.
+    if not now < until <= time.time() + period_s:  # the period has ended, or the clock was set back
         until = now + period_s
         cache.set(key, until, period_s)
     return until
