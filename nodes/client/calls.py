@@ -224,7 +224,12 @@ class Calls(BulkCalls, FeedCalls, LockCalls):
     async def cancel(self, id: str, timeout: float | None = None) -> bool:
         """Ends the transaction or read that `running` lists under `id`. Returns False if that came too late: the
         transaction has committed, or the read is over. Only its user and operators may end it."""
-        found = await self._workload(lambda number, ms: protocol.Cancel(number, id), timeout)
+        try:
+            found = await self._workload(lambda number, ms: protocol.Cancel(number, id), timeout)
+        except Unavailable:
+            if not is_transaction(id):
+                raise
+            found = Workload()  # the fence decides, or says that the outcome is unknown
         newest = found.running[0].id if found.running else id  # it may have been listed before its first attempt
         if is_transaction(newest):
             return (await self.fence(newest, timeout)).state == ABORTED

@@ -20,7 +20,7 @@ from nodes.client.conversation import Conversation
 from nodes.client.locks.table import Fence, conditions_of
 from nodes.client.questions import ask, committed_at
 from nodes.client.statements import Params, Rows, Steps, listed, statement
-from nodes.client.submission import may_retry, reserve_of
+from nodes.client.submission import LEAST_ATTEMPT_S, may_retry, reserve_of
 from nodes.client.surroundings import Deadline, Pauses
 from nodes.errors import (
     DID_NOT_HAPPEN,
@@ -208,5 +208,6 @@ async def retried(asker: Asker, seconds: float, work: Callable[[Interactive], Aw
                 continue
             age = age or str(error.info.detail.get("age", "")) or asker.age_of(txn.id)
             is_gone = error.info.sqlstate == NOT_OPEN and error.info.outcome == DID_NOT_HAPPEN
-            if not (is_gone or may_retry(error, deadline.left())) or not await pauses.pause(deadline.left()):
+            left = deadline.left() - LEAST_ATTEMPT_S  # the timeout of a shorter attempt would hide this error
+            if not (is_gone or may_retry(error, left)) or not await pauses.pause(left):
                 raise

@@ -11,6 +11,7 @@ from nodes.client.surroundings import Surroundings
 from nodes.errors import TransactionAborted
 from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE
 from tests.client.fake_node import SECRET, FakeNode, lost_before_named
+from tests.support.waiting import TIMEOUT_S
 
 WORDS = {RUN: "run", COMMIT: "commit", ROLLBACK: "rollback", SAVE: "save", BACK_TO: "back to"}
 GONE = TransactionAborted("no such transaction is open", sqlstate="25P01")
@@ -25,7 +26,12 @@ def asked(*nodes: FakeNode) -> list[tuple[str, int]]:
 def play_blocks(form: str, surroundings: Surroundings, nodes: list[FakeNode], scene: Callable[[Any], Any]) -> Any:
     """Runs the scene with a client of the given form, and returns its result."""
     addresses = ",".join("{}:{}".format(*each.address) for each in nodes)
-    options: dict[str, Any] = {"secret": SECRET, "timeout": 5.0, "surroundings": surroundings}
+    options: dict[str, Any] = {
+        "secret": SECRET,
+        "timeout": 5.0,
+        "connect_timeout": TIMEOUT_S,
+        "surroundings": surroundings,
+    }
 
     async def whole() -> Any:
         is_blocking = form == "blocking"

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from nodes.client import Cluster
+from nodes.client.surroundings import Address
 from nodes.client.threads import Threads
 from tests.client.blocks import play_blocks
-from tests.client.environments import Awaited, Still, StillLoop
+from tests.client.environments import Awaited, Still, StillLoop, UntimedSocket
 from tests.client.fake_node import SECRET, FakeNode
 from tests.support.waiting import TIMEOUT_S
 
@@ -68,3 +69,15 @@ def client(form: str, surroundings: Still) -> Iterator[Callable[..., Any]]:
 def play(form: str, surroundings: Still) -> Callable[..., Any]:
     """Returns a function of (nodes, scene) that runs an async scene with the current form of the client."""
     return lambda nodes, scene: play_blocks(form, surroundings, nodes, scene)
+
+
+@pytest.fixture
+def no_latency(surroundings: Still, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets time pass only in the client's pauses, so that no deadline falls within an attempt. Nodes must answer."""
+    real_dial = type(surroundings).dial
+
+    async def dial(self: Still, address: Address, seconds: float) -> UntimedSocket:
+        return UntimedSocket(await real_dial(self, address, TIMEOUT_S))
+
+    monkeypatch.setattr(type(surroundings), "dial", dial)
+    monkeypatch.setattr(Still, "now", lambda self: sum(self.sleeps))

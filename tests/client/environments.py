@@ -10,7 +10,8 @@ from typing import Any
 
 from nodes.client import aio
 from nodes.client.aio.streams import Loop
-from nodes.client.surroundings import Surroundings
+from nodes.client.surroundings import Socket, Surroundings
+from tests.support.waiting import TIMEOUT_S
 
 
 class Still(Surroundings):
@@ -32,6 +33,19 @@ class Still(Surroundings):
 
 class StillLoop(Still, Loop):
     """Serves the async client."""
+
+
+class UntimedSocket:
+    """Waits as long as a test may, whatever time the client has left."""
+
+    def __init__(self, socket: Socket) -> None:
+        self._socket = socket
+
+    async def receive(self, seconds: float, least: int = 1) -> bytes:
+        return await self._socket.receive(TIMEOUT_S)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._socket, name)
 
 
 class Awaited:

@@ -269,6 +269,7 @@ def test_an_error_that_a_retry_cannot_fix_is_raised_at_once(
     assert len(n1.calls) == 1
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_the_last_error_is_raised_when_the_time_is_up(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1, failed(Conflict("wounded", statement=3)))
     with pytest.raises(Conflict) as caught:

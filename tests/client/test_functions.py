@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from nodes.client.submission import LEAST_ATTEMPT_S
 from nodes.errors import (
     BadRequest,
     Conflict,
@@ -74,6 +75,7 @@ def test_a_retry_uses_the_age_from_the_error(node: MakeNode, play: Play) -> None
 WAITED = Conflict("its time was up", conflict=ConflictInfo(cause="timed_out", waited_ms=5_000))
 
 
+@pytest.mark.usefixtures("no_latency")
 @pytest.mark.parametrize("error", [ConstraintViolation("there is one"), WAITED, ValueError("a fault of the function")])
 def test_an_error_that_a_retry_cannot_fix_rolls_back_and_is_raised(
     node: MakeNode, play: Play, error: Exception
@@ -92,6 +94,7 @@ def test_an_error_that_a_retry_cannot_fix_rolls_back_and_is_raised(
     assert asked(n1) == [("run", 1), ("rollback", 0)]
 
 
+@pytest.mark.usefixtures("no_latency")
 @pytest.mark.parametrize("before", [[], [lost]], ids=["", "after a resent request"])
 def test_a_function_that_exceeds_its_timeout_leaves_no_locks(
     node: MakeNode, play: Play, surroundings: Any, before: list[Any]
@@ -155,6 +158,7 @@ def lose_for_ever(node: MakeNode, play: Play) -> FakeNode:
     return n1
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_retries_end_at_the_timeout(node: MakeNode, play: Play) -> None:
     assert len(lose_for_ever(node, play).asked) > 5
 
@@ -170,6 +174,7 @@ def test_a_node_that_closes_at_once_costs_only_one_try(node: MakeNode, play: Pla
     assert asked(n2) == [("run", 1), ("commit", 2)]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_retries_back_off_exponentially_with_jitter_within_the_timeout(
     node: MakeNode, play: Play, surroundings: Any
 ) -> None:
@@ -181,7 +186,7 @@ def test_retries_back_off_exponentially_with_jitter_within_the_timeout(
     shares = [slept / longest for slept, longest in zip(sleeps, most, strict=True)]
     assert len(sleeps) > 8
     assert {round(share, 4) for share in shares} == {0.5, 0.75, 0.9995}
-    assert sum(sleeps) <= 2.0
+    assert sum(sleeps) <= 2.0 - LEAST_ATTEMPT_S
 
 
 @pytest.mark.parametrize("is_told", [True, False])

@@ -46,6 +46,7 @@ async def fail_within(cluster: Any) -> None:
         raise ZeroDivisionError
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_an_exception_rolls_back_and_propagates(node: MakeNode, play: Play) -> None:
     n1 = node(1)
 
@@ -57,6 +58,7 @@ def test_an_exception_rolls_back_and_propagates(node: MakeNode, play: Play) -> N
     assert asked(n1) == [("run", 1), ("rollback", 0)]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_a_failed_rollback_does_not_mask_the_exception(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [ran, refused(Unavailable("not now"))]

@@ -32,6 +32,7 @@ def test_a_lost_request_is_resent_to_another_node_with_the_same_number(node: Mak
     assert asked(n2) == [("run", 1), ("commit", 2)]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_the_client_eventually_gives_up_on_an_unreachable_holder(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [refused(Unavailable("its node is not reached"))]
@@ -86,6 +87,7 @@ def test_any_error_with_an_age_ends_the_transaction(node: MakeNode, play: Play) 
     assert asked(n1) == [("run", 1)]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_only_rollback_is_allowed_after_a_statement_timed_out(node: MakeNode, play: Play) -> None:
     n1 = node(1)
     n1.within = [refused(Unavailable("its node did not answer by the deadline", retryable=False))]

@@ -131,6 +131,7 @@ def test_the_request_is_resent_if_the_gateway_does_not_know_the_outcome(node: Ma
     assert client(n1).submit(INSERT).attempts == 2
 
 
+@pytest.mark.alone
 def test_a_timeout_without_any_answer_is_unknown_and_names_the_key(node: MakeNode, client: MakeClient) -> None:
     request = Request([Statement("INSERT")], 300, key=KEY)
     with pytest.raises(OutcomeUnknown) as caught:
@@ -138,6 +139,7 @@ def test_a_timeout_without_any_answer_is_unknown_and_names_the_key(node: MakeNod
     assert caught.value.info.transaction == KEY
 
 
+@pytest.mark.alone
 def test_named_attempts_are_fenced_after_a_timeout(node: MakeNode, client: MakeClient) -> None:
     """The key itself is not fenced, so the caller may send it again."""
     n1 = node(1, silent_after_named, fate=aborted_fate)

@@ -210,6 +210,7 @@ def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
     assert n2.connections == 0
 
 
+@pytest.mark.alone
 def test_a_timeout_closes_only_the_connection_of_its_call(node: MakeNode, client: MakeClient, threads: Any) -> None:
     gate = Gate()
     n1 = node(1, gate, gate, silent, answered)
