@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import random
-import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from nodes.network.transport import Connection, Limits, Transport
 from nodes.wire.codec import Codec
 from nodes.wire.frames import FORMAT, LENGTH_BYTES, Splitter, encode_frame
 from nodes.wire.handshake import CLIENT, NODE, OPERATOR, Handshake, Hello, decode_last_words
+from tests.support import cluster
 from tests.support.waiting import TIMEOUT_S
 
 CLUSTER = b"cluster 1"
@@ -92,11 +92,7 @@ class Node:
 
 
 def free_ports(count: int) -> dict[int, int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return {number: one.getsockname()[1] for number, one in enumerate(sockets, start=1)}
+    return dict(enumerate(cluster.free_ports(count), start=1))
 
 
 @asynccontextmanager

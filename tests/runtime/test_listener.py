@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import resource
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -21,12 +23,14 @@ FEW = Limits(retry_first_s=0.01, retry_most_s=0.1, strangers=3, clients=2)
 def descriptors(more: int) -> Iterator[None]:
     """Limits this process to `more` additional file descriptors."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with open("/dev/null") as lowest_free:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free.fileno() + more, before[1]))
-    try:
+    gc.collect()
+    highest = max(int(each.name) for each in Path("/proc/self/fd").iterdir())
+    with ExitStack() as stack:
+        while (last := stack.enter_context(open("/dev/null")).fileno()) < highest:
+            pass  # fills the gaps that earlier tests have left
+        resource.setrlimit(resource.RLIMIT_NOFILE, (last + 1 + more, before[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, before)
         yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
 def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(play: Scene) -> None:

@@ -28,7 +28,7 @@ from nodes.errors import StoreError
 from nodes.runtime.node import MUST_NOT_RUN
 from tests.support import logs
 from tests.support.processes import state_of, tied_to_us
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.config.home import Home, Shape
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -325,7 +325,7 @@ class LocalCluster:
     def clear(self) -> None:
         """Deletes what tests have left: open transactions, tables, Django's database, its logs and Celery's tasks."""
         with self.operator() as operator:
-            for each in operator.running().running:
+            for each in from_all_nodes(operator.running).running:
                 operator.cancel(each.id)
             drop_everything(operator)
         database = Home(self.directory).database_file.name

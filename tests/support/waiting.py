@@ -24,6 +24,11 @@ def eventually(condition: Callable[[], Any], describe: Description = "") -> Any:
     return result
 
 
+def from_all_nodes(ask: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Returns the first result of `ask` that lists no node as `silent`. A report does not wait for a slow node."""
+    return eventually(lambda: not (answer := ask(*args, **kwargs)).silent and answer)
+
+
 async def eventually_async(condition: Callable[[], Any], describe: Description = "") -> Any:
     """Waits like `eventually`, and lets the event loop run meanwhile."""
     began = time.monotonic()

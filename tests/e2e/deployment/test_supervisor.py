@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -40,8 +41,8 @@ while True:
     signal.pause()
 """
 IS_STUBBORN = """
-import signal
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
+import os, signal
+signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"goes on"))
 print("up", flush=True)
 while True:
     signal.pause()
@@ -72,7 +73,13 @@ def program(folder: Path, name: str, code: str, **fields: Any) -> dict[str, Any]
 
 def pid_in(file: Path) -> int:
     """Waits for a pid file and returns its pid."""
-    return int(eventually(lambda: file.exists() and file.read_text()))
+
+    def read() -> str:
+        with suppress(FileNotFoundError):
+            return file.read_text()
+        return ""
+
+    return int(eventually(read))
 
 
 @pytest.fixture
@@ -97,7 +104,7 @@ def test_a_program_that_was_killed_starts_again(supervise, tmp_path):
     a, b = pid_in(tmp_path / "a"), pid_in(tmp_path / "b")
     died_at = time.monotonic()
     os.kill(a, signal.SIGKILL)
-    eventually(lambda: (tmp_path / "a").exists() and pid_in(tmp_path / "a") != a)
+    eventually(lambda: pid_in(tmp_path / "a") != a)
     assert time.monotonic() - died_at >= 0.2
     assert pid_in(tmp_path / "b") == b, "the other program goes on"
 
@@ -174,7 +181,7 @@ def test_a_second_signal_does_not_wait(supervise, tmp_path):
     pid = pid_in(tmp_path / "a")
     eventually(lambda: (tmp_path / "a.log").read_text())
     up.send_signal(signal.SIGINT)
-    time.sleep(0.3)
+    eventually(lambda: "goes on" in (tmp_path / "a.log").read_text())
     assert up.poll() is None
     up.send_signal(signal.SIGINT)
     assert up.wait(TIMEOUT_S) == 0

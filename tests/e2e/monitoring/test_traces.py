@@ -14,7 +14,7 @@ from nodes.errors import BadRequest, ConstraintViolation, Forbidden, NotFound
 from nodes.requests import Step, Trace
 from tests.support.cluster import LocalCluster
 from tests.support.load import ACCOUNTS, CREDIT, DEBIT, open_bank, transfer
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, from_all_nodes
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +85,7 @@ def test_every_node_returns_a_programs_notes_in_the_trace(bank: Cluster, local_c
     bank.note(notes)
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
-            assert [step for step in client.trace(id).steps if not step.node] == [
+            assert [step for step in from_all_nodes(client.trace, id).steps if not step.node] == [
                 Step(at_us, 0, "billing", "prepared"),
                 Step(at_us + 700, 0, "billing", "committed", {"note": "by recovery"}),
             ]
@@ -101,7 +101,7 @@ def test_an_interactive_transaction_that_only_read_is_confirmed_and_released_by_
     assert txn.reply is not None
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
-            trace = client.trace(txn.id)
+            trace = from_all_nodes(client.trace, txn.id)
             assert trace.fate is not None
             assert trace.transaction is not None
             assert (trace.fate.state, trace.fate.commit_ts, trace.transaction.commit_ts) == ("committed", 0, 0)
@@ -117,7 +117,9 @@ def test_an_interactive_transaction_is_listed_with_its_shards_even_after_a_rollb
     bank: Cluster,
 ) -> None:
     def listed(id: str) -> tuple[str, list[str]]:
-        return next((one.state, one.shards) for one in bank.transactions("newest").transactions if one.id == id)
+        return next(
+            (one.state, one.shards) for one in from_all_nodes(bank.transactions, "newest").transactions if one.id == id
+        )
 
     first, second = pair_of_two_shards(bank)
     both = transfer(bank, first, second).shards
@@ -135,7 +137,7 @@ def test_an_interactive_transaction_is_listed_with_its_shards_even_after_a_rollb
 def test_a_refused_statement_is_listed_as_aborted_with_its_cause(bank: Cluster) -> None:
     with pytest.raises(ConstraintViolation) as caught:
         bank.execute("UPDATE accounts SET balance = $1 WHERE id = 1", [-1])
-    found = {one.id: one for one in bank.transactions("aborted").transactions}
+    found = {one.id: one for one in from_all_nodes(bank.transactions, "aborted").transactions}
     one = found[caught.value.info.transaction]
     assert (one.state, one.code, one.cause) == ("aborted", "constraint", str(caught.value))
     trace = complete(bank, one.id)
@@ -146,7 +148,7 @@ def test_the_lists_are_paged_without_a_gap(bank: Cluster) -> None:
     sent = [transfer(bank, 1, 2).id for _ in range(12)]
     found, after = [], ""
     for _ in range(5):
-        page = bank.transactions("newest", 5, after)
+        page = from_all_nodes(bank.transactions, "newest", 5, after)
         found += [one.id for one in page.transactions]
         after = page.next
         if not after:

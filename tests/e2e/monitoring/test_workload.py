@@ -15,7 +15,7 @@ from nodes.errors import BadRequest, Forbidden, TransactionAborted
 from nodes.workload import READING, Period, Search
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from tests.support.web import RestClient, WebServer
 
 
@@ -140,7 +140,7 @@ def test_transactions_are_found_by_statement_table_and_key(client: Cluster) -> N
     first, second, third = (client.execute_many([(insert, key)]).id for key in (["a, b", 1], ["a, b", 2], ["c", 1]))
 
     def found(**terms: str) -> set[str]:
-        return {each.id for each in client.transactions(search=Search(**terms)).transactions}
+        return {each.id for each in from_all_nodes(client.transactions, search=Search(**terms)).transactions}
 
     assert found(statement="into LINES") == {first, second, third} <= found(table="lines")
     assert found(table="lines", key='"a, b"') == {first, second}
@@ -155,7 +155,7 @@ def test_a_long_key_is_listed_without_being_decoded(client: Cluster) -> None:
     client.execute("CREATE TABLE blobs (id BYTEA PRIMARY KEY)")
     with client.transaction() as holder:
         holder.execute("DELETE FROM blobs WHERE id = $1", [bytes(10_000)])
-        assert "a long key of table blobs" in repr(client.running().locks)
+        assert "a long key of table blobs" in repr(from_all_nodes(client.running).locks)
 
 
 @pytest.mark.parametrize("parameter", ["charset=hex", 'charset=utf-8; CHARSET = "idna"', "a*=x'y'%41"])

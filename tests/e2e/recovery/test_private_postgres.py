@@ -113,7 +113,7 @@ def test_a_known_simple_statement_does_not_wait_for_it(local_cluster: LocalClust
             os.kill(pid, signal.SIGSTOP)
         assert [client.execute(sql, [2]).row_count for sql in statements] == [1, 1]
         with pytest.raises(StoreError) as caught:
-            client.execute(GATHERED_WRITE, timeout=0.5)
+            client.execute(GATHERED_WRITE, timeout=5)
         assert caught.value.info.outcome == "did_not_happen"
     finally:
         for pid in stopped:
