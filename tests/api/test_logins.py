@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.test import Client
 
+from nodes.helpers.priority import KEEP_PRIORITY
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster
 from txstore.accounts import attempts, hashing
@@ -80,6 +82,8 @@ def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
     settings.PASSWORD_HASHERS = ["txstore.accounts.hashing.Hasher"]
     olga.set_password(PASSWORD)
     olga.save()
+    monkeypatch.delenv(KEEP_PRIORITY)
+    monkeypatch.setattr(hashing, "_background", ThreadPoolExecutor(1, initializer=hashing._lower_priority))
     seen, encode, own = [], PBKDF2PasswordHasher.encode, os.nice(0)
     monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *args: seen.append(os.nice(0)) or encode(*args))
     assert [log_in(client).status_code, log_in(client, PASSWORD).status_code] == [200, 302]

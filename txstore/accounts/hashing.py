@@ -16,13 +16,15 @@ from django.contrib.auth.hashers import PBKDF2PasswordHasher
 from django.utils.encoding import force_str
 
 from nodes.client.work import interruptible
+from nodes.helpers.priority import KEEP_PRIORITY
 from txstore.accounts import scram
 
 NICENESS = 12
 
 
 def _lower_priority() -> None:
-    if sys.platform == "linux":  # elsewhere, this would slow down the whole process
+    """Outside Linux, this would slow down the whole process."""
+    if sys.platform == "linux" and not os.environ.get(KEEP_PRIORITY):
         with suppress(OSError):
             os.nice(NICENESS)
 
