@@ -22,6 +22,7 @@ QUERY, DDL, CONSTRAINTS = "query", "ddl", "constraints"
 _WORD = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
 _NUMBERED = re.compile(r"\$[0-9]+")
 _CLOCKS = frozenset(("current_timestamp", "current_date", "current_time", "localtimestamp", "localtime"))
+_PRECISION = re.compile(r"\( [0-9]\w* \) ?")
 _DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
@@ -154,10 +155,13 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
 
 
 def _call_clocks(tokens: list[Token], edits: list[tuple[Token, str]]) -> None:
+    """A call allows more than the keyword does. So a malformed use stays, and gets PostgreSQL's syntax error."""
     for at, token in enumerate(tokens):
         if token.word in _CLOCKS and tokens[at - 1].word not in ("as", "."):
-            has_precision = at + 1 < len(tokens) and tokens[at + 1].word == "("
-            edits.append((token, f'"{token.word}"' + ("" if has_precision else "()")))
+            following = " ".join([each.word for each in tokens[at + 1 : at + 5]])
+            precision = None if token.word == "current_date" else _PRECISION.match(following)
+            if not following.startswith(("(", "'"), precision.end() if precision else 0):
+                edits.append((token, f'"{token.word}"' + ("" if precision else "()")))
 
 
 def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
