@@ -9,13 +9,15 @@ to its end, which takes at most a second.
 
 from __future__ import annotations
 
+import atexit
+import os
 import queue
 import select
 import socket
 import struct
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -45,6 +47,34 @@ def refuse_gevent() -> None:
         raise RuntimeError("txstore's client does not work under gevent; nothing was sent. Use threads or asyncio")
 
 
+class _Daemons:
+    """Starts the client's threads. Debian's Python 3.11 can crash if one is still starting when the program ends
+    (https://github.com/python/cpython/issues/108987)."""
+
+    def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+        atexit.register(self._on_exit)
+
+    def start(self, name: str, target: Callable[..., None], *args: object) -> bool:
+        """Returns False if the program is ending and would not wait for the caller."""
+        with self._lock:
+            if self._is_exiting and threading.current_thread().daemon:
+                return False
+            threading.Thread(target=target, args=args, name=name, daemon=True).start()
+            return True
+
+    def _reset(self) -> None:
+        self._lock, self._is_exiting = threading.RLock(), False
+
+    def _on_exit(self) -> None:
+        with self._lock:
+            self._is_exiting = True
+
+
+_daemons = _Daemons()
+
+
 class Threads(Surroundings):
     async def sleep(self, seconds: float) -> None:
         interruptible(lambda: time.sleep(seconds), _let_it_end)
@@ -56,7 +86,8 @@ class Threads(Surroundings):
         return BlockingTurn()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        threading.Thread(target=run, args=(work,), name="txstore client", daemon=True).start()
+        if not _daemons.start("txstore client", run, work):
+            work.close()
 
     def _dial(self, address: Address, seconds: float) -> BlockingSocket:
         refuse_gevent()
@@ -185,7 +216,8 @@ def _look_up(address: Address, seconds: float) -> list[Any]:
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         answers: queue.SimpleQueue[list[Any] | OSError] = queue.SimpleQueue()
-    threading.Thread(target=_ask_resolver, args=(address, answers), name=f"look up {host}", daemon=True).start()
+    if not _daemons.start(f"look up {host}", _ask_resolver, address, answers):
+        _ask_resolver(address, answers)
     try:
         answer = answers.get(timeout=max(0.0, seconds))
     except queue.Empty:

@@ -1,0 +1,30 @@
+"""The client starts no thread from a daemon thread while the program ends, because that can crash Python."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+from tests.support.cluster import ROOT
+
+DIALS_AT_EXIT = """
+import atexit, socket, sys, threading
+
+is_exiting = threading.Event()
+atexit.register(lambda: (is_exiting.set(), daemon.join()))  # this runs after the client's handler
+from nodes.client.threads import Threads, run
+
+def dial():
+    is_exiting.wait()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        run(Threads().dial(("localhost", server.getsockname()[1]), 120)).close()
+    print("connected")
+
+daemon = threading.Thread(target=dial, daemon=True)
+daemon.start()
+sys.addaudithook(lambda event, _: event.startswith("_thread.start") and print("a thread starts"))
+"""
+
+
+def test_a_daemon_thread_resolves_a_name_itself_while_the_program_ends() -> None:
+    assert subprocess.check_output([sys.executable, "-c", DIALS_AT_EXIT], cwd=ROOT, text=True) == "connected\n"
