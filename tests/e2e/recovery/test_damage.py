@@ -30,7 +30,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
             client.execute("CREATE TABLE notes (id INT PRIMARY KEY, note TEXT NOT NULL)")
             for number, note in NOTES.items():
                 client.execute("INSERT INTO notes (id, note) VALUES ($1, $2)", [number, note])
+            outgrow_journal(cluster, client, 3)
         yield cluster
+
+
+def outgrow_journal(cluster: LocalCluster, client: Cluster, node: int) -> None:
+    """Writes until the node's journal has lost the first entries of the shards, from which it could rebuild them."""
+    shards = [f"s{number}" for number in range(1, cluster.shards + 1)]
+    eventually(lambda: all(replicas(cluster, node)[shard]["first_slot"] > 1 for shard in shards), "logs are compacted")
+    for _ in range(2):  # a log may have been rewritten into the next segment just before it was compacted
+        newest = max((cluster.home(node) / "data").glob("segment-*"))
+        eventually(lambda segment=newest: client.execute("UPDATE notes SET note = note") and not segment.exists())
 
 
 def replicas(cluster: LocalCluster, node: int) -> dict[str, dict[str, Any]]:
@@ -57,9 +67,6 @@ def test_a_node_whose_stores_are_damaged_gets_them_from_the_others(
     cluster: LocalCluster, damage: Callable[[Path], None]
 ) -> None:
     shards = [f"s{number}" for number in range(1, cluster.shards + 1)]
-    eventually(
-        lambda: all(replicas(cluster, 3)[shard]["first_slot"] > 1 for shard in shards), "the logs were not compacted"
-    )
     cluster.kill(3)
     cluster.processes[3].wait()
     for file in files(cluster, 3):
