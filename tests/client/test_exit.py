@@ -8,7 +8,7 @@ import sys
 from tests.support.cluster import ROOT
 
 DIALS_AT_EXIT = """
-import atexit, socket, sys, threading
+import atexit, socket, threading
 
 is_exiting = threading.Event()
 atexit.register(lambda: (is_exiting.set(), daemon.join()))  # this runs after the client's handler
@@ -22,7 +22,7 @@ def dial():
 
 daemon = threading.Thread(target=dial, daemon=True)
 daemon.start()
-sys.addaudithook(lambda event, _: event.startswith("_thread.start") and print("a thread starts"))
+threading.Thread.start = lambda thread: (print("a thread starts"), thread.run())
 """
 
 
