@@ -32,7 +32,10 @@ def serve(channel: socket.socket) -> None:
     worker = Worker()
 
     def send(reply: Ready | Connected | Upkeep | Answer) -> None:
-        channel.sendall(encode_frame(replies.encode(reply)))
+        try:
+            channel.sendall(encode_frame(replies.encode(reply)))
+        except ConnectionError:
+            os._exit(0)  # the node has gone; within a task, an exception would be logged as a bug
 
     process.on_connected = lambda pid: send(Connected(pid))
     process.on_upkeep = lambda begins: send(Upkeep(begins))
