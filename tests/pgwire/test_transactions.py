@@ -347,8 +347,7 @@ def test_a_failed_transaction_gives_up_its_locks_before_its_rollback(server, con
         with pytest.raises(psycopg.DatabaseError):
             failed.execute(f"BEGIN; SELECT pg_advisory_xact_lock(252); DELETE FROM {table}; {failing}")
         assert one(connection, "SELECT pg_try_advisory_xact_lock(252)")
-        connection.execute("SET statement_timeout = '20s'")  # after 30 s, an idle transaction loses its locks anyway
-        assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
+        assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE NOWAIT) AS locked") == 10
         with pytest.raises(errors.InFailedSqlTransaction):
             failed.execute("SELECT 1")
 

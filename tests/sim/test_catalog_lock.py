@@ -1,12 +1,18 @@
-"""An ALTER TABLE that waits for row locks does not block DDL on other tables."""
+"""DDL does not hold up work on tables that it does not change."""
 
 from __future__ import annotations
 
+from contextlib import closing
+
+import pytest
+
+from nodes import ids
 from nodes.requests import Reply
 from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.cluster import NODES
 from tests.sim.opened import begun
 from tests.sim.operations import EXTRAS
+from tests.sim.scripting import told
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
 
@@ -31,3 +37,25 @@ def test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock() -> None:
         assert isinstance(waits.told, Reply), "the ALTER was not replanned with the newer catalog"
     finally:
         simulation.cluster.close()
+
+
+@pytest.mark.parametrize(
+    "late", ["IF NOT EXISTS t (id INT PRIMARY KEY)", "other (id SERIAL PRIMARY KEY, u INT UNIQUE)"]
+)
+def test_an_outdated_create_table_leaves_the_table_alone_that_has_got_its_id(late: str) -> None:
+    """It would otherwise wait for the transactions in that table, or abort the younger ones."""
+    simulation = Simulation(7, "calm")
+    with closing(simulation.cluster) as cluster:
+        simulation.set_up()
+        cluster.run(5 * SECOND)
+        leader = cluster.drivers()[0].gateway.surroundings.leader_of("s0")
+        behind = next(node for node in NODES if node != leader)
+        cluster.weather.cut_logs = {(leader, behind, ids.group_code("s0"))}
+        told(simulation, simulation.submit([("schema", ["CREATE TABLE t (id INT PRIMARY KEY)"])], leader))
+        _, ask = begun(simulation, cluster.drivers()[NODES.index(leader)])
+        assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t"])]), list)
+        outdated = simulation.submit([("schema", [f"CREATE TABLE {late}"])], behind, timeout_ms=2_000)
+        cluster.run(SECOND // 2)
+        cluster.weather.clear()
+        assert isinstance(told(simulation, outdated), Reply)
+        assert isinstance(ask(COMMIT, 2, []), Reply)

@@ -50,6 +50,16 @@ def stale_version(engine: Engine, active: Active) -> tuple[int, int] | None:
     return None
 
 
+def is_overtaken(engine: Engine, fragments: Sequence[Fragment]) -> bool:
+    """Returns whether another schema change has already changed an entry of this one, or taken one of its new ids.
+    Versions only grow, so this needs no lock. Its locks would hit the users of a table that it will not change."""
+    if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0:
+        return False
+    planned = dict(fragments[0].tables)
+    entries = [engine.table(lock.table) for lock in fragments[0].locks]
+    return any(entry is not None and entry.version > planned.get(entry.id, 0) for entry in entries)
+
+
 def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
     """Only `s0` orders all DDL. On other shards, a DDL statement may end before an older one on another table."""
     if fragment.catalog >= 0:

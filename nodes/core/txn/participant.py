@@ -30,6 +30,7 @@ from nodes.core.txn.messages import (
     HOLD,
     NOT_LEADER,
     PREPARE,
+    STALE,
     TIMED_OUT,
     TOO_LATE,
     WOUNDED,
@@ -127,6 +128,9 @@ class Participant:
     def _lock(self, active: Active) -> None:
         if (error := self.row_locking.take_planned(active)) is not None:
             self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
+        elif evaluated.is_overtaken(self.state.engine, active.fragments):
+            version = self.state.engine.catalog_version
+            self.refuse_evaluated(active, Refused(active.txn, self.host.group, STALE, version=version))
         else:
             planned = evaluated.planned_locks(active.fragments)
             self.acquire(active, evaluated.bounded(self.locks.held_by(active.txn), planned))
