@@ -10,6 +10,8 @@ from nodes import ids
 from nodes.client.surroundings import Address
 from nodes.errors import BadRequest, NotFound
 
+NOW = "-0ms"  # as `as_of`, this gives a fresh snapshot even to a query that reads no table
+
 Past = str | int | datetime | timedelta
 Age = float | timedelta
 

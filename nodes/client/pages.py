@@ -27,11 +27,16 @@ def ask_for_page(request: Request, rows: int, cursor: str, shard: str = "") -> R
     if cursor:
         match = re.fullmatch(CURSOR, cursor)
         if match is None or match[2] != _checksum(request, shard) or len(match[3]) % 4 == 1:
-            words = "the cursor belongs to another query, shard or parameters, or its table has changed: begin again"
+            words = "the cursor belongs to another query, shard or parameters: begin again"
             raise BadRequest(words, sqlstate="24000")
         request.as_of, after = match[1], base64.urlsafe_b64decode(match[3] + "==")
     request.read_only, request.statements[0].page = True, Page(rows, after, shard)
     return request
+
+
+def snapshot_of(cursor: str) -> str:
+    """Returns the cursor's timestamp, or "" if the text is no cursor."""
+    return match[1] if (match := re.fullmatch(CURSOR, cursor)) else ""
 
 
 def next_cursor(request: Request, reply: Reply, shard: str = "") -> str:

@@ -23,7 +23,7 @@ import msgspec
 from nodes.core.digests import Digest, TablePart
 from nodes.core.membership import Configuration, Members
 from nodes.errors import ErrorInfo, Unavailable
-from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef
+from nodes.sql.schema import Ddl, Fragment, Image, Lifetime, ShardRows, TableDef
 
 
 class StoreBlocked(Unavailable):
@@ -216,11 +216,8 @@ class Evaluator(Protocol):
 
     def table_named(self, name: str) -> TableDef | None: ...
 
-    def dropped_since(self, ts: int) -> list[TableDef]:
-        """Returns the tables that existed at `ts` and were dropped later, unless the horizon has passed the drop."""
-
-    def defined_at(self, table: int) -> int:
-        """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
+    def tables_at(self, ts: int) -> list[TableDef]:
+        """Returns the entries that existed at `ts`, as they were defined then. Raises SnapshotTooOld."""
 
 
 class Engine(Store, Evaluator, Protocol):
@@ -228,6 +225,12 @@ class Engine(Store, Evaluator, Protocol):
 
     def table(self, table: int) -> TableDef | None:
         """Returns the table's last applied definition, even if it is not committed yet."""
+
+    def defined_at(self, table: int) -> int:
+        """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
+
+    def lifetimes(self) -> list[Lifetime]:
+        """Returns all entries, including the dropped ones whose rows are still kept."""
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
         """Returns whether a plan for this table version may read at `ts`. Raises SnapshotTooOld if the table was

@@ -49,13 +49,9 @@ class Catalog:
         return None if self._engine is None else self._engine.table(table)
 
     @property
-    def kept_from(self) -> int:
-        """Returns the oldest timestamp for which the set of tables is still known."""
-        return 0 if self._engine is None else self._engine.marks.horizon
-
-    def dropped_since(self, ts: int) -> list[TableDef]:
-        """Returns the tables that existed at `ts` and have been dropped, as far as the history reaches."""
-        return [] if self._engine is None else self._engine.dropped_since(ts)
+    def changed_at(self) -> int:
+        """Returns a timestamp after which this node knows of no schema change."""
+        return 0 if self._engine is None else self._engine.marks.largest_ts
 
     @property
     def builders(self) -> list[str]:

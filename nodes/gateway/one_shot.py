@@ -96,6 +96,9 @@ class OneShot:
             self._gateway.admit(self.request, self.user)
             if self.request.session_token > self._gateway.attempts.heard:
                 await self._gateway.attempts.draw(self._deadline)
+            if self._as_of is not None:
+                newest = await self._gateway.statements.wait_for(self._as_of, self._deadline)
+                self._as_of = AsOf(ts=self._as_of.at(newest))
             reply = await self._execute()
         except StoreError as error:
             failure = error
@@ -104,10 +107,8 @@ class OneShot:
         if self._keyed is not None:
             return self._repeat(await self._find_earlier(self._keyed, failure))
         if isinstance(failure, SnapshotTooOld) and self.request.max_staleness_ms:  # a fresh snapshot will do as well
-            self.request, self._as_of = replace_fields(self.request, max_staleness_ms=0, read_only=True), None
+            self.request = replace_fields(self.request, max_staleness_ms=0, read_only=True)
             return await self.run()
-        if self._as_of is not None and not failure.info.retryable:
-            return await self._read_dropped_tables(self._as_of, failure)
         raise failure
 
     def cancel(self, error: StoreError, is_awaited: bool) -> None:
@@ -119,12 +120,16 @@ class OneShot:
         if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
             attempt.cancel(is_awaited)
 
-    async def _execute(self, past: int = 0) -> Reply | KeyRecord:
+    async def _execute(self) -> Reply | KeyRecord:
         """Plans and runs the statements, and does so again if a table has changed in between."""
         statements = self._gateway.statements
+        past = 0
         while True:
             now_us = self._around.clock_ms() * 1000
-            self.bounds = await statements.plan(self.request.statements, now_us, self.user, self._deadline, past)
+            if self._as_of is None:
+                self.bounds = await statements.plan(self.request.statements, now_us, self.user, self._deadline)
+            else:
+                past = await self._plan_as_of(self._as_of.ts, now_us)
             try:
                 if self._needs_locks():
                     return await self._write(now_us)
@@ -163,53 +168,53 @@ class OneShot:
 
     # -- reading
 
+    async def _plan_as_of(self, ts: int, now_us: int) -> int:
+        """Plans in the catalog as of `ts`. Returns the `past` for the execution, which is 0 if today's catalog will do.
+
+        If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read."""
+        plan = partial(self._gateway.statements.plan, self.request.statements, now_us, self.user, self._deadline)
+        self.bounds = []
+        try:
+            self.bounds = await plan()
+        except StoreError as error:
+            if error.info.retryable or self._gateway.catalog.changed_at <= ts:
+                raise
+        if self.bounds and not self._is_planned_after(ts):
+            return ts if any(each.catalog >= 0 for each in self.bounds) else 0  # the catalog may change during the run
+        try:
+            self.bounds = await plan(ts)
+        except BadRequest as error:
+            if not self.bounds or error.info.sqlstate != UNDEFINED_TABLE:
+                raise
+            message = f"{error} in the snapshot at {ts}, because it was created later; read at a later time"
+            raise SnapshotTooOld(message, sqlstate=UNDEFINED_TABLE, statement=error.info.statement) from None
+        return ts
+
     async def _read(self, past: int) -> Reply:
         request, gateway, self.kind = self.request, self._gateway, "read"
-        is_stale = request.max_staleness_ms and not past
-        wanted = Wanted(request.max_staleness_ms, request.session_token) if is_stale else None
+        wanted = Wanted(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         snapshot = Snapshot(gateway.reads, self.user, self._as_of, wanted)
-        results: Results | None = None
         try:
             results = await Execution(gateway, snapshot, self.user, self._deadline, past).run(self.bounds)
-        except StoreError as error:
-            if past or error.info.retryable or not self._is_planned_after(snapshot.ts):
-                raise
-        if results is None or (not past and self._is_planned_after(snapshot.ts)):
-            return await self._read_past(snapshot.ts)
+        except StoreError:
+            self._refuse_older_schema(snapshot.ts)
+            raise
+        self._refuse_older_schema(snapshot.ts)
         self._around.counts.add(activity.READ)
-        ts = snapshot.ts or max(gateway.attempts.heard, request.session_token)
+        ts = self._as_of.ts if self._as_of else snapshot.ts or max(gateway.attempts.heard, request.session_token)
         return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
 
+    def _refuse_older_schema(self, ts: int) -> None:
+        """A stale read learns its timestamp after it was planned. This error makes `run` take a fresh snapshot."""
+        if self.request.max_staleness_ms and ts and self._cancelled is None and self._is_planned_after(ts):
+            raise SnapshotTooOld(f"the schema has changed since {ts}")
+
     def _is_planned_after(self, ts: int) -> bool:
-        """Returns whether the plans may rely on names or constraints that did not hold at the snapshot."""
-        is_old = ts > 0 and (self._as_of is not None or self.request.max_staleness_ms > 0)
-        return is_old and self._gateway.catalog.has_changed([id for each in self.bounds for id in each.relies_on], ts)
-
-    async def _read_past(self, past: int) -> Reply:
-        """Reads at that timestamp, with the tables of that time."""
-        self._as_of = AsOf(ts=past)
-        reply = await self._execute(past)
-        assert isinstance(reply, Reply), "a read of the past has no key"
-        return reply
-
-    async def _read_dropped_tables(self, as_of: AsOf, failure: StoreError) -> Reply:
-        """A read of the past failed with today's tables. Tries the tables that had those names at that time."""
-        attempts, catalog = self._gateway.attempts, self._gateway.catalog
-        if not 0 < as_of.ts <= attempts.heard:
-            await attempts.draw(self._deadline)
-        try:
-            past = as_of.at(attempts.heard)
-        except BadRequest:
-            raise failure from None
-        if catalog.dropped_since(past):
-            try:
-                return await self._read_past(past)
-            except StoreError as error:
-                failure = error
-        if failure.info.sqlstate == UNDEFINED_TABLE and past < catalog.kept_from:
-            words = f"{failure} now, and the list of tables as of {self.request.as_of} is not kept"
-            raise SnapshotTooOld(words, sqlstate=UNDEFINED_TABLE, statement=failure.info.statement)
-        raise failure
+        """Returns whether the plans may rely on names or definitions that did not hold at the snapshot."""
+        catalog = self._gateway.catalog
+        return catalog.changed_at > ts and any(
+            each.catalog >= 0 or catalog.has_changed(each.relies_on, ts) for each in self.bounds
+        )
 
     # -- writing
 

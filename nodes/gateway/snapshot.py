@@ -60,8 +60,7 @@ class SnapshotRun:
         self._deadline = deadline
         self._then = then
         self._as_of = as_of
-        self._ts = self._newest = 0  # the timestamp to read at, and the newest one drawn
-        self._is_early = False  # the oracle has not reached `as_of` yet
+        self._ts = 0  # the timestamp to read at
         self._near = near
         self._user = user
         self._is_near = False
@@ -105,9 +104,6 @@ class SnapshotRun:
         now = self._surroundings.now
         if now >= self._deadline:
             self._end(Unavailable(f"{self._what_is_missing()}; it was a read, nothing was changed"))
-        elif self._is_early:
-            self._is_early = False
-            self._surroundings.timestamp(self._on_timestamp)
         elif self._ts and not self._is_near:
             for shard, part in self._parts.items():
                 leader = self._surroundings.leader_of(shard)
@@ -116,18 +112,12 @@ class SnapshotRun:
                     self._send(shard)
 
     def _what_is_missing(self) -> str:
-        if self._newest and not self._ts:
-            return f"the oracle had reached only {self._newest} by the deadline, which is before as_of"
         silent = [shard for shard, part in self._parts.items() if part.rows is None] if self._ts else ["c1"]
         why = "; ".join(map(self._surroundings.silence_of, silent))
         return f"no {'rows' if self._ts else 'timestamp'} by the deadline: {why}"
 
     def _on_timestamp(self, newest: int) -> None:
         if self.is_over:
-            return
-        self._newest = newest
-        self._is_early = self._as_of is not None and self._as_of.comes_soon(newest)
-        if self._is_early:
             return
         try:
             self._ts = self._as_of.at(newest) if self._as_of is not None else newest

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from nodes.core.txn.evaluated import bytes_of
 from nodes.core.work import Work
-from nodes.errors import StoreError, fault
+from nodes.errors import StoreError, Unavailable, fault
+from nodes.gateway.as_of import AsOf
 from nodes.gateway.attempts import Attempts
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.inquiries import Inquiries
@@ -78,7 +79,7 @@ class Statements:
     async def plan(
         self, statements: list[Statement], now_us: int, user: int, deadline: int, past: int = 0
     ) -> list[Bound]:
-        """Returns the statements bound to their parameters. With `past`, it uses the tables of that timestamp."""
+        """Returns the statements bound to their parameters. With `past`, it uses the catalog of that timestamp."""
         if any(each.gets_time for each in statements):
             await self._attempts.draw(deadline)
             statements = [_with_time(each, self._attempts.heard) for each in statements]
@@ -104,6 +105,18 @@ class Statements:
         for bound in found.bounds:
             permit(bound.kept, user)
         return found.bounds
+
+    async def wait_for(self, time: AsOf, deadline: int) -> int:
+        """Returns the newest timestamp once the oracle has reached that time, or at once if it is far in the future."""
+        attempts = self._attempts
+        if not 0 < time.ts <= attempts.heard:
+            await attempts.draw(deadline)
+        while time.comes_soon(attempts.heard):
+            if self._surroundings.now >= deadline:
+                raise Unavailable(f"the oracle had not reached {time.ts} by the deadline; nothing was changed")
+            await self._deadlines.until(self._surroundings.now + 1)
+            await attempts.draw(deadline)
+        return attempts.heard
 
     async def compute(self, work: Any, user: int, deadline: int) -> Any:
         """Runs work on the event loop if it has a small `size`, and in a helper process otherwise."""

@@ -81,7 +81,7 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
     user: int = 0
 
     def run(self, evaluator: Evaluator) -> Evaluated:
-        needs_lasting_ids = self.as_text and self.call.plan.reads_catalogs and not self.past
+        needs_lasting_ids = self.as_text and self.call.plan.reads_catalogs
         with process.in_database_of(self.user) if needs_lasting_ids else nullcontext():
             return with_mirror(evaluator, self.past, lambda mirror: _Evaluation(mirror, self).run())
 

@@ -90,13 +90,6 @@ CREATE PROCEDURE pg_catalog.txstore_validate() LANGUAGE plpgsql AS $$ DECLARE ea
     LOOP EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', each.conrelid, each.conname); END LOOP;
 END $$;
 
--- Drops the CHECK and NOT NULL constraints of a table, for rows that are older than they are.
-CREATE PROCEDURE pg_catalog.txstore_relax(target regclass) LANGUAGE plpgsql AS $$ DECLARE each name; BEGIN
-    FOR each IN SELECT conname FROM pg_constraint WHERE conrelid = target AND (contype = 'c' OR contype = 'n'
-        AND (SELECT attidentity = '' FROM pg_attribute WHERE attrelid = target AND attnum = conkey[1]))
-    LOOP EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', target, each); END LOOP;
-END $$;
-
 -- Frees the disk space of a table, or of all, if that is worthwhile. They have only rows that were rolled back.
 CREATE PROCEDURE pg_catalog.txstore_shrink(target regclass) LANGUAGE plpgsql AS $$ DECLARE each regclass; BEGIN
     FOR each IN SELECT target WHERE target IS NOT NULL

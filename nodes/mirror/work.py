@@ -11,12 +11,11 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
 from nodes.errors import TooLarge
 from nodes.mirror.analysis import analyse
-from nodes.mirror.connection import Connection, Lost, string
+from nodes.mirror.connection import Connection, Lost
 from nodes.mirror.mirror import Mirror
 from nodes.requests import Statement
 from nodes.sql.binding import Binder
@@ -24,7 +23,7 @@ from nodes.sql.bound import Prepared
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl.older import described_for_mirror
 from nodes.sql.prepare import PlanCache, key_of, prepare
-from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TableDef
+from nodes.sql.schema import TableDef
 
 KEPT_CHARACTERS, KEPT_BYTES = 10_000, 64 << 10  # the node's event loop decodes and binds plans up to this size
 MOST_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
@@ -45,6 +44,7 @@ class _Process:
         self.stored: dict[str, TableDef] = {}  # the entries as the store has them
         self.followed: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `past`
         self.plans = PlanCache()
+        self._planned_for: tuple[Evaluator, int] | None = None  # the store and `past`
 
     @contextmanager
     def upkeep(self) -> Iterator[None]:
@@ -80,8 +80,8 @@ class _Process:
         mirror, version = self.connected(), evaluator.catalog_version
         mirror.finish_cleaning()
         if self.followed != (evaluator, version, past):
-            if self.followed is not None and (self.followed[0] is not evaluator or self.followed[2] != past):
-                self.plans = PlanCache()
+            if self._planned_for != (evaluator, past):
+                self.plans, self._planned_for = PlanCache(), (evaluator, past)
             self.followed = None
             with self.upkeep():
                 self._read(version, _tables(evaluator, past))
@@ -111,8 +111,8 @@ process = _Process()
 
 
 def with_mirror(evaluator: Evaluator, past: int, task: Callable[[Mirror], T]) -> T:
-    """Runs the task with a mirror of the catalog in this store of `s0`. A nonzero `past` selects the tables that
-    existed at that timestamp. If the server dies, the task runs once more when it is back."""
+    """Runs the task with a mirror of the catalog in this store of `s0`. A nonzero `past` selects the catalog as
+    of that timestamp. If the server dies, the task runs once more when it is back."""
     try:
         with suppress(Lost):
             return task(process.mirror_for(evaluator, past))
@@ -124,27 +124,7 @@ def with_mirror(evaluator: Evaluator, past: int, task: Callable[[Mirror], T]) ->
 
 
 def _tables(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
-    return _tables_of_past(evaluator, past) if past else {table.name: table for table in evaluator.tables()}
-
-
-def _tables_of_past(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
-    """The store has only the newest definition of each entry. Older rows may violate its constraints, so a table that
-    has changed since then loses them. A dropped index may refer to columns that are gone, unless its table is too."""
-    gone = evaluator.dropped_since(past)
-    names = {each.name for each in gone}
-    live = [each for each in evaluator.tables() if each.kind not in (INDEX, SEQUENCE) or names.isdisjoint(each.needs)]
-    found = {}
-    for each in [*live, *(each for each in gone if each.kind != INDEX or each.needs[0] in names)]:
-        is_newer = evaluator.defined_at(each.id) > past
-        if each.kind != FOREIGN_KEY and not (is_newer and each.is_stored_index):
-            found[each.name] = _relaxed(each) if is_newer and each.kind == TABLE and each.sql_name else each
-    return found
-
-
-def _relaxed(table: TableDef) -> TableDef:
-    columns = [replace(each, not_null=at in table.primary_key) for at, each in enumerate(table.columns)]
-    script = f"{table.script}; CALL txstore_relax({string(table.sql_name)})"
-    return replace(table, columns=tuple(columns), script=script)
+    return {table.name: table for table in (evaluator.tables_at(past) if past else evaluator.tables())}
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):

@@ -180,6 +180,14 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
         return self.columns[self.primary_key[0]].is_hidden
 
 
+class Lifetime(msgspec.Struct, frozen=True):
+    """Holds an entry's last definition, and the timestamps of its creation and its drop. `end` is 0 while it lives."""
+
+    table: TableDef
+    begin: int
+    end: int
+
+
 SYSTEM_TABLE = TableDef(
     id=CATALOG_TABLE,
     name="txstore_tables",

@@ -24,8 +24,8 @@ from nodes.core.digests import Digest, TablePart
 from nodes.core.engine import Evaluation, Marks, Spilled
 from nodes.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 from nodes.sql.patience import TakesLong
-from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, Since, TableDef
-from nodes.storage import sqlite_empty, sqlite_spills, sqlite_tables
+from nodes.sql.schema import Ddl, Fragment, Image, Lifetime, ShardRows, Since, TableDef
+from nodes.storage import sqlite_catalog, sqlite_empty, sqlite_spills, sqlite_tables
 from nodes.storage.images import Change, net_images
 from nodes.storage.sqlite_connection import SqliteConnection, open_file
 from nodes.storage.sqlite_digest import digest_at
@@ -91,8 +91,11 @@ class SqliteEngine(SqliteStore):
     def table_named(self, name: str) -> TableDef | None:
         return self._tables.named.get(name)
 
-    def dropped_since(self, ts: int) -> list[TableDef]:
-        return self._tables.dropped_since(ts)
+    def tables_at(self, ts: int) -> list[TableDef]:
+        return sqlite_catalog.tables_at(self._main, ts, {(each.id, each.version): each for each in self.tables()})
+
+    def lifetimes(self) -> list[Lifetime]:
+        return self._tables.lifetimes()
 
     def defined_at(self, table: int) -> int:
         return self._tables.defined_at(table)

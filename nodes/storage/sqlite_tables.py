@@ -31,10 +31,11 @@ from nodes.sql.schema import (
     Ddl,
     Fragment,
     Image,
+    Lifetime,
     TableDef,
     as_change,
 )
-from nodes.storage import sqlite_empty
+from nodes.storage import sqlite_catalog, sqlite_empty
 from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_layout import Layout, layout_of
 from nodes.storage.sqlite_spills import seen_at
@@ -61,6 +62,11 @@ class _Table(NamedTuple):
     versions: tuple[tuple[int, int], ...]
     dropped: int = 0
     is_laid_out: bool = False
+
+    @property
+    def completed(self) -> int:
+        """Returns the timestamp from which the table has all its rows."""
+        return next(since for version, since in self.versions if version >= self.layout.table.complete_at)
 
 
 class SqliteTables:
@@ -154,8 +160,7 @@ class SqliteTables:
             return False
         held = [held for held, begins in known.versions if begins <= ts]
         if not held or held[-1] < known.layout.table.complete_at:
-            since = next(begins for each, begins in known.versions if each >= known.layout.table.complete_at)
-            words = f"table {known.layout.table.name} was created at {since}, after the snapshot's {ts}"
+            words = f"table {known.layout.table.name} was created at {known.completed}, after the snapshot's {ts}"
             raise SnapshotTooOld(words)
         return version >= held[-1] and not 0 < known.dropped <= ts
 
@@ -163,13 +168,8 @@ class SqliteTables:
         known = self._tables.get(table)
         return 0 if known is None else known.versions[-1][1]
 
-    def dropped_since(self, ts: int) -> list[TableDef]:
-        tables = [self._tables[table] for table in self._dropped]
-        return [
-            known.layout.table
-            for known in tables
-            if not known.layout.table.builder and known.versions[0][1] <= ts < known.dropped
-        ]
+    def lifetimes(self) -> list[Lifetime]:
+        return [Lifetime(each.layout.table, each.completed, each.dropped) for each in self._tables.values()]
 
     # -- tables in the file
 
@@ -239,6 +239,8 @@ class SqliteTables:
         layout, is_laid_out = layout_of(definition), known is not None and known.is_laid_out
         if known is not None and is_laid_out and known.layout.create != layout.create:
             self._rewrite(layout)
+        if known is not None:
+            sqlite_catalog.keep(self._connection, known.layout.table, at)
         execute("INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table.id, definition, int(is_laid_out)))
         execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table.id, table.version, at))
         versions = () if known is None else known.versions
@@ -285,7 +287,7 @@ class SqliteTables:
             left -= self._remove(table, horizon, left)
             if left <= 0:
                 return True
-        return len(expired) > REMOVED_AT_ONCE
+        return len(expired) > REMOVED_AT_ONCE or sqlite_catalog.forget(self._connection, horizon)
 
     def _prune(self, table: int, horizon: int, most: int) -> int:
         """Deletes expired history, and returns the number of deleted rows."""

@@ -30,6 +30,7 @@ from nodes.core.engine import Evaluation
 from nodes.errors import ErrorInfo, StoreError
 from nodes.sql.fast.expressions import last_parameter
 from nodes.sql.schema import AddColumns, Ddl, Fragment, Image, ShardRows, TableDef, as_change, literal, quote
+from nodes.storage import sqlite_catalog
 from nodes.storage.images import Change, net_images
 from nodes.storage.sqlite import check_counts, read_at
 from nodes.storage.sqlite_connection import open_beside
@@ -76,14 +77,8 @@ class StoreView:
         ((definition,),) = self._connection.execute("SELECT definition FROM engine_tables WHERE id = ?", (table,))
         return msgspec.msgpack.decode(definition, type=TableDef)
 
-    def defined_at(self, table: int) -> int:
-        ((since,),) = self._connection.execute("SELECT max(since) FROM engine_versions WHERE table_id = ?", (table,))
-        return int(since or 0)
-
-    def dropped_since(self, ts: int) -> list[TableDef]:
-        begin = "SELECT min(since) FROM engine_versions WHERE table_id = id"
-        sql = f"SELECT definition FROM engine_tables WHERE dropped > ?1 AND ({begin}) <= ?1"
-        return [msgspec.msgpack.decode(each, type=TableDef) for (each,) in self._connection.execute(sql, (ts,))]
+    def tables_at(self, ts: int) -> list[TableDef]:
+        return sqlite_catalog.tables_at(self._connection, ts, self._entries)
 
     # -- read
 

@@ -171,6 +171,20 @@ def test_a_read_of_the_past_sees_rows_that_a_later_constraint_forbids(
     assert store.ask(query, as_of=before) == rows
 
 
+def test_every_snapshot_keeps_its_schema_after_a_restart(store: Store) -> None:
+    changes = ("RENAME a TO c", "DROP b, ADD a INT DEFAULT 7", "ALTER c TYPE TEXT", "RENAME TO u")
+    query, replies = "SELECT * FROM t WHERE id = 1", []
+    for change in changes:
+        replies.append(store.begin(query)())
+        store.do(f"ALTER TABLE t {change}")
+    store.cluster.crash(1, power=False)
+    store.cluster.start(1)
+    store.cluster.run(SECOND)
+    for reply in replies:
+        assert store.begin(query, as_of=str(reply.ts))().results == reply.results
+        assert store.ask("SELECT * FROM u", as_of=str(reply.ts)) == "42P01"
+
+
 def test_a_read_of_the_past_does_not_need_the_index_of_a_dropped_column(store: Store) -> None:
     before = str(store.begin("CREATE INDEX ON t (b)")().commit_ts)
     store.do("ALTER TABLE t DROP b", "DROP TABLE p")

@@ -147,7 +147,7 @@ def test_a_habit_from_another_tool_gets_advice(bank, sql, params, words):
         ("CREATE SCHEMA mine GRANT SELECT ON accounts TO PUBLIC", "0A000"),
         ("CREATE TABLE child (name text REFERENCES txstore_held)", "42501"),
         ("SELECT txstore_divert('accounts', 'elsewhere')", "42809"),
-        ("CALL txstore_relax('accounts')", "0A000"),
+        ("CALL txstore_shrink('accounts')", "0A000"),
         ("SELECT setval('num' || 'bers', 4242)", "0A000"),
         ("SELECT nextval('numbers'::text)", "0A000"),
     ],

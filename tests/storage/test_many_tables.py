@@ -166,7 +166,7 @@ def test_dropped_tables_are_removed_a_few_at_a_time(engine: SqliteEngine) -> Non
     engine.set_marks(Marks(horizon=900))
     engine.commit()
     assert engine.forget(100)
-    assert len(engine.dropped_since(550)) == 1
+    assert len([each for each in engine.lifetimes() if each.end]) == 1
     assert not engine.forget(100)
 
 

@@ -1,6 +1,6 @@
 """Writes a backup of the running store.
 
-*Invariant*: all rows and sequences are read at one timestamp, and the schema is the same before and after it.
+*Invariant*: the schema, all rows and all sequences are those of one timestamp.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from txstore.backups.archive import BackupError, Manifest, SequenceState, TableF
 from txstore.backups.jobs import TIMEOUT_S, Jobs
 
 MOST_ROW_BYTES = 2_000_000  # a load may send a row twice in one request
+MAX_SNAPSHOTS = 20
 
 logger = logging.getLogger(__name__)
 
@@ -43,14 +44,21 @@ def back_up(cluster: Cluster, folder: Path, jobs: Jobs, keep: int = 0) -> tuple[
 
 
 def _save(cluster: Cluster, part: Path, jobs: Jobs) -> Manifest:
-    definitions = schema.of_users(cluster.definitions(TIMEOUT_S))
-    ts = cluster.query("SELECT count(*) FROM txstore_tables", timeout=TIMEOUT_S).session_token
+    ts, definitions = _snapshot(cluster)
     sequences = [_sequence(cluster, ts, each.sql_name) for each in definitions if each.kind == schema.SEQUENCE]
     tables = [each for each in definitions if each.kind == schema.TABLE]
     files = jobs.run("saving", partial(_save_table, cluster, ts, part), tables)
-    if schema.of_users(cluster.definitions(TIMEOUT_S)) != definitions:
-        raise BackupError("the schema has changed meanwhile: try again")
     return Manifest(archive.FORMAT, ts, definitions, files, sequences)
+
+
+def _snapshot(cluster: Cluster) -> tuple[int, list[Definition]]:
+    """Returns a fresh timestamp and its schema, which is known if it is the same just before and just after."""
+    for _ in range(MAX_SNAPSHOTS):
+        definitions = schema.of_users(cluster.definitions(TIMEOUT_S))
+        ts = cluster.query("SELECT count(*) FROM txstore_tables", timeout=TIMEOUT_S).session_token
+        if schema.of_users(cluster.definitions(TIMEOUT_S)) == definitions:
+            return ts, definitions
+    raise BackupError("the schema is changing all the time: try again")
 
 
 def _sequence(cluster: Cluster, ts: int, sql_name: str) -> SequenceState:

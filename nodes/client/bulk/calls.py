@@ -105,7 +105,8 @@ class BulkCalls(ABC):
         key, committed = UUID(arguments.key(idempotency_key or uuid4())), skip
         with _opened(source, format) as records:
             try:
-                for batch in batches(await self._layout(table, timeout), records, skip, batch_rows):
+                layout, _ = await self._layout(table, timeout)
+                for batch in batches(layout, records, skip, batch_rows):
                     await self._commit(batch, key_of(key, committed), timeout)
                     committed += len(batch.records)
                     if progress is not None:
@@ -125,22 +126,25 @@ class BulkCalls(ABC):
         shard: str = "",
     ) -> Unloaded:
         """Writes a table or a view to a file, as of one snapshot. A path gets its file only once that is complete."""
-        format, layout = formats.format_of(format, _name_of(target)), await self._layout(table, timeout)
+        format = formats.format_of(format, _name_of(target))
+        layout, ts = await self._layout(table, timeout, as_of or arguments.NOW)
         sql, cursor, count = layout.selection(format), "", 0
         with _created(target) as file, closing(formats.writer(format, layout, file)) as writer:
             while True:
-                page = await self.page(sql, (), cursor, layout.page_rows, timeout, as_of, shard)
-                is_written, as_of = writer.add(page[:]), page.session_token
+                page = await self.page(sql, (), cursor, layout.page_rows, timeout, ts, shard)
+                is_written = writer.add(page[:])
                 cursor, count = (page.next, count + len(page)) if is_written else ("", 0)
                 if progress is not None:
                     progress(count)
                 if is_written and not cursor:
-                    return Unloaded(count, page.session_token)
+                    return Unloaded(count, ts)
 
-    async def _layout(self, table: str, timeout: float | None) -> Layout:
-        request = self._request([statement(DESCRIBE, [table])], timeout)
+    async def _layout(self, table: str, timeout: float | None, as_of: Past = "") -> tuple[Layout, int]:
+        """Also returns the timestamp that `as_of` stands for."""
+        request = self._request([statement(DESCRIBE, [table])], timeout, as_of=as_of)
         request.read_only = True  # so it is sent again after a lost answer
-        return Layout(table, (await self.submit(request)).results[0].rows)
+        reply = await self.submit(request)
+        return Layout(table, reply.results[0].rows), reply.ts
 
     async def _commit(self, batch: Batch, key: UUID, timeout: float | None) -> None:
         try:

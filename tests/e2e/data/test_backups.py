@@ -140,13 +140,20 @@ def test_damage_is_refused_and_wrong_rows_are_found(source: Cluster, empty: Loca
             restore(target, backup, Jobs())
 
 
+def test_a_backup_has_a_table_that_is_dropped_meanwhile(source: Cluster, tmp_path: Path) -> None:
+    source.execute("CREATE TABLE meanwhile (id int)")
+    source.execute("INSERT INTO meanwhile VALUES (1)")
+    _, manifest = back_up(source, tmp_path, Jobs(1, lambda *_: source.execute("DROP TABLE IF EXISTS meanwhile")))
+    assert [each.rows.count for each in manifest.tables if each.table == "meanwhile"] == [1]
+
+
 def test_a_backup_that_fails_leaves_nothing_and_deletes_nothing(source: Cluster, tmp_path: Path) -> None:
-    def change_schema(*_: object) -> None:
-        source.execute("CREATE TABLE IF NOT EXISTS meanwhile (id int)")
+    def fail(*_: object) -> None:
+        raise BackupError("it has failed")
 
     backup, _ = back_up(source, tmp_path, Jobs())
-    with pytest.raises(BackupError, match="the schema has changed"):
-        back_up(source, tmp_path, Jobs(1, change_schema), keep=1)
+    with pytest.raises(BackupError, match="it has failed"):
+        back_up(source, tmp_path, Jobs(1, fail), keep=1)
     with archive.locked(tmp_path), pytest.raises(BackupError, match="another backup is being written"):
         back_up(source, tmp_path, Jobs())
     assert [each for each in tmp_path.iterdir() if each.is_dir()] == [backup]

@@ -86,8 +86,8 @@ def test_the_past_is_readable_only_within_retention_and_before_a_drop(local_clus
         with pytest.raises(SnapshotTooOld):
             client.query("SELECT * FROM older", as_of="-11m")
         client.execute("ALTER TABLE older ADD COLUMN more BIGINT DEFAULT 7")
-        for as_of in (put_at, ""):  # old rows have the default in the past too, whenever the query was planned
-            assert client.query("SELECT more FROM older ORDER BY id", as_of=as_of)[:] == [[7], [7]]
+        assert client.query("SELECT * FROM older ORDER BY id")[:] == [[1, 7], [2, 7]]
+        assert client.query("SELECT * FROM older ORDER BY id", as_of=put_at)[:] == [[1], [2]]
         gone_at = client.execute_many([("DROP TABLE older", ())]).commit_ts
         with pytest.raises(BadRequest, match="does not exist"):
             client.query("SELECT * FROM older")

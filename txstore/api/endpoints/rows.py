@@ -19,6 +19,7 @@ from rest_framework.request import Request
 
 from nodes import requests
 from nodes.client import pages
+from nodes.client.arguments import NOW
 from nodes.client.bulk import confined, formats
 from nodes.client.bulk.layout import CSV, DESCRIBE, FORMATS, JSON_LINES, PAGE_ROWS, PARQUET, Layout
 from nodes.client.bulk.records import Record
@@ -107,9 +108,10 @@ class RowsView(StoreView):
     @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
     def get(self, request: Request, name: TableName, query: UnloadQuery) -> Rows:
         cluster, seconds, file = store.on_behalf_of(request.user), query.timeout_ms / 1000, io.BytesIO()
-        layout = Layout(name, cluster.query(DESCRIBE, [name], seconds))
+        described = cluster.query(DESCRIBE, [name], seconds, pages.snapshot_of(query.cursor) or query.as_of or NOW)
+        layout = Layout(name, described)
         sql, rows = layout.selection(query.format), min(query.page_rows, layout.page_rows)
-        page = cluster.page(sql, (), query.cursor, rows, seconds, query.as_of)
+        page = cluster.page(sql, (), query.cursor, rows, seconds, described.session_token)
         with closing(formats.writer(query.format, layout, file)) as writer:
             writer.add(page[:])
         headers = {"Snapshot": str(page.session_token)}

@@ -25,7 +25,7 @@ MOST_NAME_CHARACTERS = 200
 MOST_ROW_BYTES = 8 << 20
 
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
-    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::oid
+    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum"""
 

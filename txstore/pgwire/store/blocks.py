@@ -45,6 +45,7 @@ class Block:
     has_changed_schema: bool = False
     has_lost_locks: bool = False  # a schema change has ended the transaction of its earlier reads
     snapshot: int = 0
+    object_ids: str = ""  # their checksum, once a query of the snapshot's catalogs has used some
     commit_ts: int = 0
     open: Transaction | None = None
     loss: StoreError | None = None

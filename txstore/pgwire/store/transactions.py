@@ -6,7 +6,7 @@
 | in a read-only block             | a one-shot read at the block's snapshot, without locks   |
 | in any other block               | part of an interactive transaction, which begins with it |
 
-DDL and queries of the system catalogs are always requests of their own.
+DDL and queries of the system catalogs are always requests of their own. A snapshot includes the catalogs.
 
 *Invariant*: no write is committed before the end of its block, unless `txstore.commit_before_ddl` allows it.
 """
@@ -25,7 +25,7 @@ from txstore.pgwire.commands import DDL, READ, WRITE, Command, split
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.statements.advisory import Locks
-from txstore.pgwire.store import fetching
+from txstore.pgwire.store import fetching, object_ids
 from txstore.pgwire.store.blocks import Block, Savepoint
 from txstore.pgwire.store.interrupts import Interrupts
 from txstore.pgwire.store.rows import Rows
@@ -57,12 +57,11 @@ class Transactions:
     async def describe(self, command: Command) -> Result:
         """Returns the result's columns and the `description`, without running the statement."""
         statement = Statement(command.sql, is_described=True, times=self._settings.times)
-        request = Request([statement], self._settings.timeout_ms, read_only=True)
-        return (await self._one_shot(request, [command])).results[0]
+        return (await self._one_shot(self._reading([statement]), [command])).results[0]
 
     async def evaluate(self, command: Command, params: Params) -> str | None:
-        """Returns the only value of a SELECT, which it runs outside the block."""
-        request = Request([self._statement(command, params)], self._settings.timeout_ms, read_only=True)
+        """Returns the only value of a SELECT, which it runs without locks."""
+        request = self._reading([self._statement(command, params)])
         value: str | None = (await self._one_shot(request, [command])).results[0].rows[0][0]
         return value
 
@@ -74,11 +73,9 @@ class Transactions:
             return (await self.run_together([command], is_alone))[0]
         if command.kind == WRITE:
             self.refuse_if_read_only(command)
-        if command.may_read_catalogs and (await self.describe(command)).description.reads_catalogs:
-            statement.is_qualified = "public" not in self._settings["search_path"]
-            request = Request([statement], self._settings.timeout_ms, read_only=True)
-            return fetching.rows_of(command, (await self._one_shot(request, [command], in_order=True)).results[0])
         block = None if is_alone and not self.has_begun else self.enter()
+        if command.may_read_catalogs and (described := await self.describe(command)).description.reads_catalogs:
+            return fetching.rows_of(command, await self._read_catalogs(block, command, statement, described))
         if block is not None and not block.is_read_only:
             block.has_written |= command.kind == WRITE
             fetch = partial(self._within, block, command)
@@ -87,6 +84,27 @@ class Transactions:
         if (shard := self._settings[names.SHARD]) and fetching.may_read_tables(command):
             return await fetching.of_shard(command, statement, fetch, shard)
         return await fetching.in_pages_if_large(command, statement, fetch)
+
+    async def _read_catalogs(
+        self, block: Block | None, command: Command, statement: Statement, described: Result
+    ) -> Result:
+        statement.is_qualified = "public" not in self._settings["search_path"]
+        if block is not None and block.is_read_only:
+            await self.snapshot()
+        if block is None or not block.snapshot or not object_ids.are_used(statement, described.columns):
+            return (await self._one_shot(self._reading([statement]), [command], in_order=True)).results[0]
+        before = [] if block.object_ids else [object_ids.CHECKSUM]
+        request = self._reading([*before, statement, object_ids.CHECKSUM])
+        results = (await self._one_shot(request, [command], in_order=True)).results
+        block.object_ids = block.object_ids or results[0].rows[0][0]
+        if results[-1].rows[0][0] != block.object_ids:
+            raise object_ids.changed()
+        return results[-2]
+
+    def _reading(self, statements: list[Statement]) -> Request:
+        """Returns a read without locks, which is at the session's snapshot if it has one."""
+        as_of = (self.block and self.block.snapshot) or self._settings[names.AS_OF]
+        return Request(statements, self._settings.timeout_ms, read_only=True, as_of=str(as_of))
 
     async def snapshot(self) -> int:
         """Returns the timestamp of the read-only block, which it chooses if no read has done that."""
