@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 
+from nodes.limits import MAX_MESSAGE_BYTES
 from txstore.config import environment, headers
 from txstore.config.api_settings import CACHES as CACHES
 from txstore.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
@@ -99,8 +100,8 @@ STATICFILES_DIRS = [PROJECT / "txstore" / "vendor"]  # overrides files of the sa
 CONTENT_SECURITY_POLICY = headers.POLICY
 
 # This limits the size of a request's body (docs/operations.md).
-MAX_BODY_BYTES = 4 * 1024 * 1024
-DATA_UPLOAD_MAX_MEMORY_SIZE = MAX_BODY_BYTES
+MAX_BODY_BYTES = MAX_MESSAGE_BYTES
+DATA_UPLOAD_MAX_MEMORY_SIZE = 4 << 20  # of a form
 
 WEB_LIMITS = limits_from(os.environ)
 BACKUPS = environment.backups(os.environ)

@@ -16,7 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TypeVar
+from itertools import chain
+from typing import Any, TypeVar
+
+from msgspec import to_builtins
 
 from nodes import ids
 from nodes.client.connection import Connection, Ended
@@ -28,6 +31,7 @@ from nodes.wire.protocol import AskStatus, Call, Failed, FromClient, Named, ToCl
 
 SILENCE_S = 1.0
 QUICK_S = 0.1
+MAX_VALUES = 4 << 20  # in one request, because a node decodes each of them on its event loop
 ARE_YOU_THERE = 0  # the number of a probe; calls are numbered from 1
 
 Answer = TypeVar("Answer")
@@ -142,4 +146,15 @@ def _encoded(question: FromClient) -> bytes:
         raise BadRequest(f"a value of the request cannot be sent: {error}", sqlstate="22P02") from error
     if len(payload) > MAX_CLIENT_BYTES:
         raise TooLarge(f"the request has {len(payload)} bytes; at most {MAX_CLIENT_BYTES} are allowed")
+    if len(payload) > MAX_VALUES and _count(to_builtins(question, builtin_types=[bytes])) > MAX_VALUES:
+        raise TooLarge(f"the request has over {MAX_VALUES} values: split it, or send arrays and JSON as texts")
     return payload
+
+
+def _count(message: Any) -> int:
+    count, level = 0, [message]
+    while level:
+        count += sum(map(len, level))
+        values = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level)
+        level = [each for each in values if type(each) in (list, tuple, dict)] if count <= MAX_VALUES else []
+    return count

@@ -11,9 +11,10 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from nodes.core.engine import Evaluation, Evaluator
-from nodes.core.txn.evaluated import bytes_of, over_reply
-from nodes.errors import StoreError, Unavailable
+from nodes.core.txn.evaluated import bytes_of, over_reply, over_step
+from nodes.errors import StoreError, TooLarge, Unavailable
 from nodes.sql.schema import Fragment, Image, ShardRows
+from nodes.sql.sizes import SAFE_BYTES, check_row
 
 Then = Callable[[Any, StoreError | None], None]
 """This callback receives the answer or an error."""
@@ -68,4 +69,14 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
     earlier: list[Image]
 
     def run(self, evaluator: Evaluator) -> Evaluation:
-        return evaluator.evaluate(self.fragments, self.earlier)
+        """The event loop evaluates only short rows, so the limit of a row is enforced here, for every kind of write."""
+        found = evaluator.evaluate(self.fragments, self.earlier)
+        size = len(_encode(found.images))
+        try:
+            for image in found.images if size > SAFE_BYTES else ():
+                check_row(image.row or ())
+        except TooLarge as refusal:
+            refusal.info.detail = {"changes": 0}  # an UPDATE in pages may succeed, because it empties dropped columns
+            return Evaluation([], [], refusal.info)
+        error = over_step(size - len(_encode(self.earlier)))
+        return found if error is None else Evaluation([], [], error)

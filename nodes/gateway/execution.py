@@ -17,8 +17,9 @@ from nodes.gateway.gathering import Gathering
 from nodes.gateway.paging import Paging
 from nodes.gateway.refusals import table_changed
 from nodes.gateway.services import Services
-from nodes.gateway.shard_reads import IndexUseless, ShardReads
+from nodes.gateway.shard_reads import OUT_OF_MEMORY, IndexUseless, ShardReads
 from nodes.gateway.statements import StalePlan, parts_of
+from nodes.helpers.tasks import results_too_large
 from nodes.requests import Result, Results, Statement
 from nodes.sql.bound import Bound
 
@@ -48,7 +49,7 @@ class Execution:
                 results += _split(found) if isinstance(found, msgspec.Raw) else found
                 size += sum(len(msgspec.msgpack.encode(each)) for each in results[number:]) if len(bounds) > 1 else 0
                 if size > MAX_BYTES:
-                    raise TooLarge(f"the results have over {MAX_BYTES} bytes together: ask for less at once")
+                    raise results_too_large()
         return results
 
     async def _direct(self, bounds: list[Bound]) -> Results:
@@ -125,7 +126,11 @@ class Execution:
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[Bound]) -> bool:
     """Returns whether the shards have refused an UPDATE or a DELETE that may succeed page by page."""
     has_write = any(bound.kind in ("update", "delete") and bound.fragments for bound in bounds)
-    return "changes" in error.info.detail and has_write and not statements[0].in_pages
+    return (
+        ("changes" in error.info.detail or error.info.sqlstate == OUT_OF_MEMORY)
+        and has_write
+        and not statements[0].in_pages
+    )
 
 
 def in_pages(statements: list[Statement]) -> list[Statement]:

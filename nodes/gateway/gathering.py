@@ -10,16 +10,16 @@ Every read belongs to the transaction. So the statement is serializable without 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
 
 import msgspec
 
-from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
+from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from nodes.gateway.access import Steps
 from nodes.gateway.sequences import Blocks
 from nodes.gateway.services import Services
-from nodes.gateway.shard_reads import Fetched, ShardReads, too_many_rows
+from nodes.gateway.shard_reads import Fetched, ShardReads, TablePages, too_many_rows
 from nodes.gateway.statements import StalePlan
+from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.mirror.evaluation import Evaluate, Evaluated
 from nodes.sql.bound import Bound, Call
 from nodes.sql.gather.constraints import Check
@@ -28,7 +28,7 @@ from nodes.sql.gather.rows import Packed
 from nodes.sql.gather.steps import Compute, Locate
 from nodes.sql.plan import First, Stored
 
-MOST_BYTES = 32 << 20  # of the rows that PostgreSQL gets at once
+MOST_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard
 GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
 
@@ -75,6 +75,7 @@ class Gathering:
         while True:
             scans = await self._gather(first.scan if first and limit else -1, limit)
             found = await self._evaluate(scans, is_last=True)
+            await self._write(found)
             if first is None or not scans[first.scan].is_cut or found.row_count >= wanted:
                 return await self._evaluate(scans, is_last=True, explains=True) if self._bound.is_explained else found
             limit *= GROWTH
@@ -87,27 +88,35 @@ class Gathering:
     async def _in_pages(self) -> Evaluated:
         """Runs a write for one page of rows after the other, so that no process needs memory for all of them."""
         paged, earlier = self._plan.paged, b""
-        table, after = self._plan.tables[self._plan.scans[paged].table].table, None
+        table = self._plan.tables[self._plan.scans[paged].table].table
+        pages = TablePages(table, range(self._asker.shards + 1), PAGE_ROWS)
         while True:
-            scans = await self._gather(
-                paged, PAGE_ROWS, after or {f"s{n}": [] for n in range(1, self._asker.shards + 1)} | {"s0": []}
-            )
-            after = scans[paged].rest(table, PAGE_ROWS)
-            found = await self._evaluate(scans, not after, earlier=earlier)
-            if not after:
+            try:
+                scans = await self._gather(paged, pages.rows, pages)
+                found = await self._evaluate(scans, not pages.left_after(scans[paged]), earlier=earlier)
+            except TooLarge as error:
+                pages.shrink(error)
+                continue
+            await self._write(found)
+            pages.advance(scans[paged])
+            if not pages.after:
                 return found
             earlier = bytes(found.result)
 
-    async def _gather(self, limited: int, limit: int, after: dict[str, list[Any]] | None = None) -> dict[int, Fetched]:
+    async def _write(self, found: Evaluated) -> None:
+        await self._reads.write(found.steps)
+        self._checks += found.checks
+
+    async def _gather(self, limited: int, limit: int, pages: TablePages | None = None) -> dict[int, Fetched]:
         """Returns the rows of each scan. The scan `limited` gets only `limit` rows: the first ones, or a page."""
         plan, found = self._plan, dict[int, Fetched]()
         for scans in plan.rounds:
             readings = []
             for at in scans:
                 locate = self._locate(at, found)
-                if at == limited and after is not None:
-                    locate.limit, locate.after = limit, after
-                    locate.stored = Stored(locate.stored.table) if any(after.values()) else locate.stored
+                if at == limited and pages is not None:
+                    locate.limit, locate.after = limit, pages.after
+                    locate.stored = locate.stored if pages.is_first_try else Stored(locate.stored.table)
                 elif at == limited and plan.first is not None:
                     locate.limit, locate.order, locate.is_whole = limit, plan.first.order, plan.first.is_whole
                 readings.append(await self._reads.compute(locate))
@@ -124,7 +133,7 @@ class Gathering:
     async def _evaluate(
         self, scans: dict[int, Fetched], is_last: bool, explains: bool = False, earlier: bytes = b""
     ) -> Evaluated:
-        """Has PostgreSQL run the statement until it has seen every row that matters, and then writes its changes."""
+        """Has PostgreSQL run the statement until it has seen every row that matters. It writes no row."""
         plan, bound, reads = self._plan, self._bound, self._reads
         rows: list[dict[bytes, None]] = [{} for _ in plan.tables]
         for at, fetched in scans.items():
@@ -159,8 +168,6 @@ class Gathering:
         if found.error is not None:
             raise StoreError.of(found.error)
         await blocks.keep_settings(found.counters)
-        await reads.write(found.steps)
-        self._checks += found.checks
         return found
 
     async def _add_concerned(self, found: Evaluated, rows: list[dict[bytes, None]]) -> bool:

@@ -12,12 +12,14 @@ from nodes.gateway.shard_reads import Fetched, Piece
 from nodes.mirror.evaluation import Evaluated
 from nodes.requests import MOST_PAGE_ROWS, SHARD_ENDS, Result
 from nodes.sql.gather.pages import Cursor, NextRows, read_cursor
-from nodes.sql.gather.steps import Locate
+from nodes.sql.gather.reads import Reading
+from nodes.sql.gather.steps import Again, Locate
 from nodes.sql.plan import Stored
 
 
 class Paging(Gathering):
-    """A page that is too large is tried again with fewer rows, and the following pages grow back."""
+    """A page that is too large is tried again with fewer rows, and the following pages grow back. The smallest one
+    finds its row by the keys of each shard's next row, so that only one wide row moves."""
 
     async def _at_once(self) -> Evaluated:
         page, stream = self._call.page, self._plan.stream
@@ -35,7 +37,7 @@ class Paging(Gathering):
             try:
                 return await self._page()
             except TooLarge:
-                if self._rows == 1 and not self._may_use_index:
+                if self._is_smallest:
                     raise
                 self._rows, self._may_use_index = max(1, self._rows // GROWTH), False
 
@@ -44,10 +46,17 @@ class Paging(Gathering):
         work = NextRows(self._table, scans[stream.scan].packed, stream.order, self._last, self._on_each_shard)
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([Piece("", 1, packed, None)])
+        if self._is_smallest:
+            parts = await self._reads.compute(Again(self._asker, self._table, [packed]))
+            (scans[stream.scan],) = await self._reads.fetch([Reading(self._asker, self._table, parts, "by key")])
         cursor = Cursor(self._table.id, stream.order, last, self._rows, self._call.values[-1])
         end = SHARD_ENDS if self._shard else b""
         empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else end)
         return await self._evaluate(scans, is_last=True, earlier=msgspec.msgpack.encode(empty))
+
+    @property
+    def _is_smallest(self) -> bool:
+        return self._rows == 1 and not self._may_use_index
 
     @property
     def _on_each_shard(self) -> int:
@@ -59,4 +68,7 @@ class Paging(Gathering):
             locate.order, locate.limit, locate.last = self._stream.order, self._on_each_shard, self._last
             locate.stored = locate.stored if self._may_use_index else Stored(self._table)
             locate.shard = self._shard
+            if self._is_smallest:  # later scans need the columns by which they are joined
+                sources = [each.source for scan in self._plan.scans for each in scan.equal if each.source]
+                locate.only = (*(each.column for each in locate.order), *(each[1] for each in sources if each[0] == at))
         return locate

@@ -11,16 +11,15 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import StoreError, not_upgraded
+from nodes.errors import StoreError, TooLarge, not_upgraded
 from nodes.gateway.access import Access, Snapshot, Steps
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.locked import NOTHING, run_alone
 from nodes.gateway.refusals import table_changed
 from nodes.gateway.services import Services
-from nodes.gateway.shard_reads import Fetched, ShardReads
+from nodes.gateway.shard_reads import Fetched, ShardReads, TablePages
 from nodes.gateway.statements import StalePlan
 from nodes.gateway.tasks import Task
 from nodes.mirror.conversion import Convert
@@ -125,22 +124,29 @@ class SchemaChanger:
     async def _pass(self, over: Pass, steps: Steps) -> None:
         """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
         counters = [self._request.counters.get(each.name, counter_of(each).first) for each in over.sequences]
-        after: dict[str, list[Any]] = {f"s{shard}": [] for shard in range(1, self._asker.shards + 1)}
-        while after:
+        pages = TablePages(over.source, range(1, self._asker.shards + 1), PAGE_ROWS)
+        while pages.after:
             access = Snapshot(self._gateway.reads, self._user) if over.is_online else steps
-            reading = reads.find(self._asker, Stored(over.source), Wanted(limit=PAGE_ROWS, after=after))
-            (page,) = await self._reads(access).fetch([reading])
-            after = page.rest(over.source, PAGE_ROWS)
-            if page.packed and over.is_online:
-                await run_alone(self._gateway, self._user, self._deadline, partial(self._index, over, page))
-            elif page.packed:
-                found = await self._convert(over, page, counters)
-                await self._reads(access).check(found.checks)
-                if found.steps:
-                    copy = partial(self._copy, over, page, counters, found)
-                    await run_alone(self._gateway, self._user, self._deadline, copy, steps.session.age)
-                counters = found.counters
+            reading = reads.find(self._asker, Stored(over.source), Wanted(limit=pages.rows, after=pages.after))
+            try:
+                (page,) = await self._reads(access).fetch([reading])
+                counters = await self._pass_page(over, page, counters, steps) if page.packed else counters
+                pages.advance(page)
+            except TooLarge as error:
+                pages.shrink(error)
         self._request.counters |= {each.name: value for each, value in zip(over.sequences, counters, strict=True)}
+
+    async def _pass_page(self, over: Pass, page: Fetched, counters: list[int], steps: Steps) -> list[int]:
+        """Returns the next values of the pass's sequences. A page that fails has written nothing."""
+        if over.is_online:
+            await run_alone(self._gateway, self._user, self._deadline, partial(self._index, over, page))
+            return counters
+        found = await self._convert(over, page, counters)
+        await self._reads(steps).check(found.checks)
+        if found.steps:
+            copy = partial(self._copy, over, page, counters, found)
+            await run_alone(self._gateway, self._user, self._deadline, copy, steps.session.age)
+        return found.counters
 
     async def _index(self, over: Pass, page: Fetched, steps: Steps) -> None:
         """Reads the rows of a page again, with a lock on each, and writes their entries."""

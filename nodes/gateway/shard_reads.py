@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
@@ -18,12 +19,14 @@ from nodes.sql.gather.steps import Cut, Follow
 from nodes.sql.schema import CATALOG_TABLE, Fragment, Lock, ShardRows, TableDef
 
 CHECKED_BYTES = 32 << 10  # of keys, in one round
+SHRINKING = 8  # the factor by which a page gets fewer rows, when it had too many bytes
+OUT_OF_MEMORY = "53200"
 
 _decode_parts = msgspec.msgpack.Decoder(Parts).decode
 
 
 class Piece(NamedTuple):
-    """Holds what one fragment found. `last` is its last row alone, if it reads a page."""
+    """Holds what one fragment found. `last` has the key of its last row, if it reads a page."""
 
     shard: str
     found: int
@@ -45,6 +48,38 @@ class Fetched(NamedTuple):
         """Returns the key after which each shard that may have more rows continues."""
         lasts = [(piece.shard, piece.last) for piece in self.pieces if piece.last is not None and piece.found >= limit]
         return {shard: list(rows.key_of(table, rows.unpack(table, [last])[0])) for shard, last in lasts}
+
+
+class TablePages:
+    """Tracks a walk through a table in pages of `rows` rows on each shard. After a page with too many bytes they have
+    fewer, down to one row of one shard, which always fits. Then they grow back."""
+
+    def __init__(self, table: TableDef, shards: Iterable[int], max_rows: int) -> None:
+        self.rows = self._max_rows = max_rows
+        self.is_first_try = True
+        self._table = table
+        self._left: dict[str, list[Any]] = {f"s{shard}": [] for shard in shards}
+
+    @property
+    def after(self) -> dict[str, list[Any]]:
+        """Maps the shards of the next page to the keys after which it begins. It is empty at the end."""
+        return self._left if self.rows > 1 or self.is_first_try else dict(islice(self._left.items(), 1))
+
+    def left_after(self, page: Fetched) -> dict[str, list[Any]]:
+        asked = self.after
+        return {shard: key for shard, key in self._left.items() if shard not in asked} | page.rest(
+            self._table, self.rows
+        )
+
+    def advance(self, page: Fetched) -> None:
+        self._left = self.left_after(page)
+        self.rows, self.is_first_try = min(2 * self.rows, self._max_rows), False
+
+    def shrink(self, error: TooLarge) -> None:
+        """Raises the error if a smaller page cannot help."""
+        if self.rows == 1 or error.info.sqlstate not in (TooLarge.sqlstate, OUT_OF_MEMORY):
+            raise error
+        self.rows, self.is_first_try = max(1, self.rows // SHRINKING), False
 
 
 class ShardReads:
@@ -113,7 +148,7 @@ class ShardReads:
         assert reading.index is not None, "the reading has read an index"
         if entries.is_cut and reading.limit > reads.MOST_ENTRIES and reading.otherwise is not None:
             return reading.otherwise
-        parts = await self.compute(Follow(reading.asker, reading.table, reading.index, entries.packed))
+        parts = await self.compute(Follow(reading.asker, reading.table, reading.index, entries.packed, reading.only))
         return Reading(reading.asker, reading.table, parts, "by key")
 
     async def _read(self, readings: Sequence[Reading]) -> list[Fetched]:

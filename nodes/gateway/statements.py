@@ -15,7 +15,7 @@ from typing import Any
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
-from nodes.core.txn.evaluated import bytes_of
+from nodes.core.txn.evaluated import MAX_BYTES, bytes_of
 from nodes.core.work import Work
 from nodes.errors import StoreError, Unavailable, fault
 from nodes.gateway.as_of import AsOf
@@ -24,7 +24,7 @@ from nodes.gateway.catalog import Catalog
 from nodes.gateway.inquiries import Inquiries
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future
-from nodes.helpers.tasks import MergeRows, decode_rows
+from nodes.helpers.tasks import MergeRows, decode_rows, results_too_large
 from nodes.mirror.work import PlanStatements
 from nodes.reports.statistics import Statistics
 from nodes.requests import Results, Statement
@@ -32,7 +32,7 @@ from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.patience import HERE, TakesLong
 from nodes.sql.plan import Plan
-from nodes.sql.prepare import PlanCache, key_of, permit, prepare
+from nodes.sql.prepare import PlanCache, has_long_values, key_of, permit, prepare
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.storage.merge import results_of
 
@@ -154,6 +154,8 @@ class Statements:
         """Returns one result for each statement."""
         results = _merge_here(bounds, rows)
         if results is None:
+            if not any(each.merge.sql for each in bounds) and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES:
+                raise results_too_large()  # this saves the event loop from copying them for a helper
             encoded = {shard: each if isinstance(each, Raw) else Raw(_encode(each)) for shard, each in rows.items()}
             results, counts = await self._in_helper(MergeRows(bounds, encoded), user, deadline)
         else:
@@ -179,7 +181,7 @@ class Statements:
         characters = parameters = 0
         for statement in statements:
             binder = self.plans.get(key_of(statement), self._catalog)
-            if binder is None:
+            if binder is None or has_long_values(statement):
                 return None
             binders.append(binder)
             characters += len(statement.sql)

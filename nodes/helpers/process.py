@@ -13,14 +13,15 @@ from typing import Any
 import apsw
 import msgspec
 
-from nodes.errors import ReplicaStopped, StoreDamaged, StoreError, Unavailable, fault
+from nodes.errors import ReplicaStopped, StoreDamaged, StoreError, TooLarge, Unavailable, fault
 from nodes.helpers.tasks import Answer, Connected, Ready, Task, Upkeep, replies, tasks
 from nodes.mirror.work import process
 from nodes.storage.sqlite_view import StoreView
-from nodes.wire.frames import encode_frame
+from nodes.wire.frames import MAX_NODE_BYTES, encode_frame
 
 MOST_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
 MOST_PROCESS_BYTES = 1 << 30  # the same for the whole process
+MAX_ANSWER_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room for the messages around it
 STORES_OPEN = 8
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -53,7 +54,10 @@ class Worker:
     def answer(self, body: bytes) -> Answer:
         """Runs a task. Every error becomes an answer, so a failing task does not end the helper."""
         try:
-            return Answer(msgspec.Raw(_encode(self._carry_out(tasks.decode(body)))))
+            found = _encode(self._carry_out(tasks.decode(body)))
+            if len(found) > MAX_ANSWER_BYTES:
+                raise TooLarge(f"the statements handle over {MAX_ANSWER_BYTES} bytes together: ask for less at once")
+            return Answer(msgspec.Raw(found))
         except StoreError as error:
             return Answer(error=error.info)
         except StoreDamaged as error:

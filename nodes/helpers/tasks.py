@@ -44,11 +44,15 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
         results = results_of(self.bounds, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
         encoded, counts = msgspec.msgpack.encode(results), [result.row_count for result in results]
         if len(encoded) > MAX_BYTES:
-            raise TooLarge(f"the results have over {MAX_BYTES} bytes together: ask for less at once")
+            raise results_too_large()
         if not any(bound.from_json for bound in self.bounds):
             return msgspec.Raw(encoded), counts
         together = zip(self.bounds, results, strict=True)
         return [large_as_text(result) if bound.from_json else result for bound, result in together], counts
+
+
+def results_too_large() -> TooLarge:
+    return TooLarge(f"the results have over {MAX_BYTES} bytes together: ask for less at once")
 
 
 class MeasureTables(msgspec.Struct, array_like=True, tag="measure"):

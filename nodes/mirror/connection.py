@@ -103,7 +103,7 @@ class Connection:
             for result in self._results():
                 some = cells(result)
                 rows += some
-                size += sum([len(cell or b"") + 2 for row in some for cell in row]) + len(some)
+                size += sum([len(cell or b"") + 8 for row in some for cell in row]) + 4 * len(some)
                 count = max(result.command_tuples or 0, len(rows))
                 if 0 < most_bytes < size:
                     break

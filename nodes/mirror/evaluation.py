@@ -17,6 +17,7 @@ from nodes.core.engine import Evaluator
 from nodes.core.txn.evaluated import MAX_BYTES
 from nodes.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge
 from nodes.json_values import large_as_text
+from nodes.limits import MAX_ROW_BYTES
 from nodes.mirror import filling
 from nodes.mirror.connection import Cells, Lost, Result, string
 from nodes.mirror.mirror import Mirror
@@ -33,7 +34,7 @@ from nodes.sql.gather.rows import Packed, Row
 from nodes.sql.plan import Stored
 from nodes.sql.schema import TEXT, Counter, TableDef
 
-MOST_CHANGED_ROWS, MOST_CHANGED_BYTES = 200_000, 40 << 20  # of a statement that cannot run page by page
+MOST_CHANGED_ROWS, MOST_CHANGED_BYTES = 200_000, 5 * MAX_ROW_BYTES // 2  # of a page, or a statement without pages
 
 
 class Evaluated(msgspec.Struct, array_like=True):

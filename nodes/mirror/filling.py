@@ -23,7 +23,6 @@ _CHECKS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
     WHERE conrelid = {{0}}::regclass AND contype = 'c' AND conenforced
     UNION ALL SELECT attname, format('num_nulls(%I::text::%s) >= 0', attname, atttypid::regtype) FROM pg_attribute
     WHERE attrelid = {{0}}::regclass AND atttypid >= {FIRST_USER_ID}"""
-_ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"})
 
 
 class Found(NamedTuple):
@@ -90,7 +89,9 @@ def _printed(type: str, values: list[Value]) -> list[str]:
         return ["\\N" if value is None else to_text(value) for value in values]
     texts = [value if value is None else to_text(value) for value in values]
     return [
-        "\\N" if text is None else text if text.isprintable() and "\\" not in text else text.translate(_ESCAPES)
+        "\\N"
+        if text is None
+        else text.replace("\\", "\\\\").replace("\n", "\\n").replace("\r", "\\r").replace("\t", "\\t")
         for text in texts
     ]
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
 from nodes.errors import TooLarge
@@ -19,10 +20,10 @@ from nodes.mirror.connection import Connection, Lost
 from nodes.mirror.mirror import Mirror
 from nodes.requests import Statement
 from nodes.sql.binding import Binder
-from nodes.sql.bound import Prepared
+from nodes.sql.bound import Bound, Prepared
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl.older import described_for_mirror
-from nodes.sql.prepare import PlanCache, key_of, prepare
+from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import TableDef
 
 KEPT_CHARACTERS, KEPT_BYTES = 10_000, 64 << 10  # the node's event loop decodes and binds plans up to this size
@@ -162,9 +163,17 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             return binder
 
         prepared = prepare(self.statements, binder_of, self.shards, self.now_us)
+        if spread := [at for at, bound in enumerate(prepared.bounds) if _spreads_values(self.statements[at], bound)]:
+            statements = [replace(s, in_pages=True) if at in spread else s for at, s in enumerate(self.statements)]
+            return replace(replace(self, statements=statements).run(evaluator), plans={})
         prepared.plans = plans
         prepared.pack(like if prepared.bounds else {})
         return prepared
+
+
+def _spreads_values(statement: Statement, bound: Bound) -> bool:
+    """Such an UPDATE is gathered instead, so that only the shards of its rows get the long values."""
+    return bound.kind == "update" and len(bound.fragments) > 1 and has_long_values(statement)
 
 
 class WarmUp(msgspec.Struct, array_like=True, tag="warm"):

@@ -23,7 +23,7 @@ from typing import Any, cast
 from nodes.errors import AuthenticationFailed
 from nodes.ids import node_name
 from nodes.network.throttled_log import ThrottledLog
-from nodes.wire.frames import LENGTH_BYTES, MAX_HANDSHAKE_BYTES, FrameError, Splitter, encode_frame
+from nodes.wire.frames import LENGTH_BYTES, MAX_HANDSHAKE_BYTES, MAX_NODE_BYTES, FrameError, Splitter, encode_frame
 from nodes.wire.handshake import NODE, Full, Handshake, Hello, encode_refusal
 
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
@@ -40,7 +40,7 @@ class Limits:
     retry_most_s: float = 1.0
     # A node redials when data stays unacknowledged this long. TCP's own retries may take minutes after a partition.
     unacknowledged_s: float = 5.0
-    buffer_bytes: int = 64 << 20  # unsent data per connection
+    buffer_bytes: int = 2 * MAX_NODE_BYTES  # unsent data per connection; several shards may answer at once
     strangers: int = 64  # accepted connections that have not proved a credential
     clients: int = 1_000  # authenticated connections that do not come from nodes
 

@@ -16,8 +16,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from nodes.errors import TooLarge
+from nodes.limits import MAX_MESSAGE_BYTES
 
-COPIED_HERE, MOST_COPIED = 256 << 10, 16 << 20  # bytes; see `check_copies`
+COPIED_HERE, MOST_COPIED = 256 << 10, MAX_MESSAGE_BYTES  # bytes; see `check_copies`
 SHORT = 1_000  # total characters or bytes of a call's arguments; measured: no function takes over 1 ms at this size
 
 
@@ -72,13 +73,19 @@ HERE = Patience()
 """The gateway uses this budget to evaluate constant expressions and to merge rows."""
 
 
-def check_copies(values: Iterable[Any]) -> None:
-    """A short statement can repeat a long value in many keys or rows, and each becomes a copy. Raises TakesLong if
-    these are too long for the event loop, and TooLarge if they are too long for any process."""
+def length_of(values: Iterable[Any]) -> int:
+    """Returns the total length of the texts and bytes among the values."""
     size = 0
     for value in values:
         if value.__class__ is str or value.__class__ is bytes:
             size += len(value)
+    return size
+
+
+def check_copies(values: Iterable[Any]) -> None:
+    """A short statement can repeat a long value in many keys or rows, and each becomes a copy. Raises TakesLong if
+    these are too long for the event loop, and TooLarge if they are too long for any process."""
+    size = length_of(values)
     if size > COPIED_HERE and HERE.is_limited:
         raise TakesLong
     if size > MOST_COPIED:

@@ -11,7 +11,7 @@ from nodes.requests import Statement, TimeSettings
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.gather.pages import check_shard, wrong_cursor
-from nodes.sql.patience import TakesLong
+from nodes.sql.patience import TakesLong, length_of
 from nodes.sql.schema import TableDef
 from nodes.sql.text import DDL, style_of
 from nodes.workload import COORDINATION_TABLES
@@ -19,6 +19,8 @@ from nodes.workload import COORDINATION_TABLES
 KEPT = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
 contents. Everybody may read them."""
+
+LONG_BYTES = 2 << 20
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
@@ -37,6 +39,12 @@ def key_of(statement: Statement) -> Key:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
     return statement.sql, style_of(statement.params), in_pages, statement.times
+
+
+def has_long_values(statement: Statement) -> bool:
+    """Returns whether its parameters are too long to be converted on the event loop, or to be sent to every shard."""
+    params = statement.params
+    return length_of(params.values() if isinstance(params, dict) else params) > LONG_BYTES
 
 
 class PlanCache:

@@ -9,8 +9,11 @@ from __future__ import annotations
 import re
 import struct
 import uuid
+from array import array
 from collections.abc import Iterator
 from typing import Any
+
+import msgspec
 
 from nodes.errors import NotSupported
 from nodes.requests import Value
@@ -21,6 +24,7 @@ from nodes.sql.values import doubles, moments, numerics
 Node = dict[str, Any]
 
 _TOKEN = re.compile(r":constvalue\s\d+\s\[[^\]]*+\]|[(){}]|(?:[^ \n(){}\\]++|\\.)++", re.S)
+_BYTES = re.compile(r"(.{1,100000})\s", re.S)
 _CUT_WORD = re.compile(r"^[^ \n]{78}\n", re.M)
 _SINCE_2000 = 946_684_800_000_000  # PostgreSQL counts microseconds from this moment
 _BY_VALUE = {**dict.fromkeys((*types.STORED_AS_INTEGERS, BOOLEAN), 8), DATE: 4, REAL: 4, SMALLINT: 2, INT: 4}
@@ -45,7 +49,7 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
             inside, field = parents.pop()
         elif not field and type(inside) is dict:
             if token[-1] == "]":
-                inside["datum"] = bytes([int(byte) & 255 for byte in token.split()[3:-1]])
+                inside["datum"] = _datum(token)
             else:
                 field = token.rpartition(".")[2].removeprefix(":")
             continue
@@ -56,6 +60,14 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
         else:
             inside.append(value)
     return inside[0]
+
+
+def _datum(token: str) -> bytes:
+    """Reads `[ 1 -2 3 ]` in pieces, because a plan has a call such as `repeat` as a constant, which may fill a row."""
+    numbers = array("h")
+    for piece in _BYTES.finditer(token, token.index("[") + 2):
+        numbers.fromlist(msgspec.json.decode(f"[{piece[1]}]".replace(" ", ",").replace("\n", ",")))
+    return numbers.tobytes()[::2]
 
 
 def walk(tree: Any) -> Iterator[Node]:

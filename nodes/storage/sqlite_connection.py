@@ -19,19 +19,21 @@ import apsw
 import apsw.sqlite_extra
 
 from nodes.errors import ReplicaStopped, StoreDamaged, TooLarge, fault
+from nodes.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 from nodes.sql.patience import Patience, TakesLong
+from nodes.sql.sizes import COUNT_BYTES
 from nodes.sql.values import functions
 from nodes.storage.sqlite_errors import BROKEN, FAULTS, failure
 from nodes.storage.sqlite_sandbox import USER_TEXT, Sandbox
 
-RESULT_ROWS, RESULT_BYTES = 10_000, 8 << 20
+RESULT_ROWS, RESULT_BYTES = 10_000, MAX_MESSAGE_BYTES
 
 _STATEMENTS_KEPT = 256
 _WRITER_CACHE_KIB, _READER_CACHE_KIB = 4_096, 1_024
 _CHECKPOINT_PAGES = 4_000  # 16 MiB of WAL: a checkpoint syncs, so it should be rare
 _WAL_KEPT_BYTES = 32 << 20
 _BUSY_MS = 5_000
-_VALUE_BYTES = 16 << 20  # a user's statement must not build values that no result could carry
+_VALUE_BYTES = MAX_MESSAGE_BYTES  # a user's statement must not build values that no result could carry
 _SHORT_VALUE_BYTES = 64 << 10  # applies under a time budget, because copying or comparing a value cannot be interrupted
 _OWN_BYTES = 256 << 20  # the engine itself must handle log entries of any length
 _CHECKSUM_BYTES = 8
@@ -43,7 +45,7 @@ class SqliteConnection:
     """Wraps the apsw connection `db`. `execute` runs the engine's own statements on a reused cursor. While
     `is_trusting` is set, potentially slow CHECK constraints are skipped, because the rows have already passed them."""
 
-    __slots__ = ("cursor", "db", "execute", "is_trusting", "limit", "patience", "sandbox")
+    __slots__ = ("counted_bytes", "cursor", "db", "execute", "is_trusting", "limit", "patience", "sandbox")
 
     def __init__(self, db: apsw.Connection, clock: Callable[[], float]) -> None:
         db.set_busy_timeout(_BUSY_MS)
@@ -60,10 +62,20 @@ class SqliteConnection:
         self.is_trusting = False
         self.patience = Patience(clock)
         functions.register(db, self.patience, lambda: self.is_trusting)
+        self.counted_bytes = 0  # by the current statement
+        db.create_scalar_function(COUNT_BYTES, self._count_bytes, 2)
         self.sandbox = Sandbox(db, self.patience)
         self.cursor = db.cursor()
         self.execute = self.cursor.execute
         self.limit = db.limit
+
+    def _count_bytes(self, *arguments: Any) -> bool:
+        """Stops a statement before it fills the memory with wide rows (nodes/sql/sizes.py)."""
+        size, max_bytes = arguments
+        self.counted_bytes += size
+        if self.counted_bytes > max_bytes:
+            raise too_many_bytes()
+        return True
 
     def read(self, sql: str, params: Sequence[Any] = ()) -> list[Any]:
         """Returns all rows of one of the engine's own queries. Raises ReplicaStopped if the file cannot be read."""
@@ -88,6 +100,7 @@ class SqliteConnection:
         it exceeds `patience`. `anew` bypasses the statement cache, because a cached statement keeps reading the tables
         that its names referred to when it was prepared."""
         self.sandbox.close(writable)
+        self.counted_bytes = 0
         self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.patience.is_limited else _VALUE_BYTES)
         try:
             return collected(self.execute(sql, params, prepare_flags=USER_TEXT, can_cache=not anew))
@@ -155,6 +168,11 @@ def open_beside(path: Path) -> SqliteConnection:
     return SqliteConnection(db, time.monotonic)
 
 
+def too_many_bytes() -> TooLarge:
+    """Its detail makes the gateway run an UPDATE or a DELETE page by page."""
+    return TooLarge("the statement needs too many bytes of rows on one shard at once: split it", detail={"changes": 0})
+
+
 def collected(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
     """Collects the rows of a result. Raises TooLarge if there are too many rows or bytes."""
     rows: list[list[Any]] = []
@@ -163,7 +181,7 @@ def collected(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
         rows.append(list(row))
         for value in row:
             kind = value.__class__
-            size += _size(value) if kind is str else len(value) if kind is bytes else 8
+            size += _size(value) if kind is str else len(value) if kind is bytes else NUMBER_BYTES
         if len(rows) > RESULT_ROWS or size > RESULT_BYTES:
             words = f"a result has at most {RESULT_ROWS} rows and {RESULT_BYTES} bytes, on each shard and altogether"
             raise TooLarge(f"{words} (groups, distinct values and the rows before an OFFSET count): ask for less")

@@ -21,6 +21,7 @@ from nodes.errors import (
     StoreError,
     TooLarge,
 )
+from nodes.limits import MAX_ROW_BYTES
 from nodes.sql.schema import BIGINT, INDEX, INT, TableDef
 from nodes.sql.types import word
 from nodes.storage.sqlite_layout import BOOL, CHECK, REAL, Layout
@@ -89,7 +90,7 @@ def _translate(error: Exception, layouts: Mapping[str, Layout]) -> StoreError:
     if isinstance(error, apsw.InterruptError):
         return TooLarge("canceling statement due to the evaluation budget", sqlstate="57014")
     if isinstance(error, apsw.TooBigError):
-        return TooLarge("a value is over the size limit")
+        return TooLarge(f"a value is over the size limit; a row has at most {MAX_ROW_BYTES} bytes")
     if isinstance(error, apsw.AuthError):
         return BadRequest("permission denied", sqlstate="42501")
     if isinstance(error, OverflowError):

@@ -18,7 +18,7 @@ Each row is fetched only once, so later statements see the changes of earlier on
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -28,18 +28,22 @@ import msgspec
 from nodes.core.digests import Digest, TablePart
 from nodes.core.engine import Evaluation
 from nodes.errors import ErrorInfo, StoreError
+from nodes.limits import MAX_ROW_BYTES
+from nodes.sql import sizes
 from nodes.sql.fast.expressions import last_parameter
 from nodes.sql.schema import AddColumns, Ddl, Fragment, Image, ShardRows, TableDef, as_change, literal, quote
 from nodes.storage import sqlite_catalog
 from nodes.storage.images import Change, net_images
 from nodes.storage.sqlite import check_counts, read_at
-from nodes.storage.sqlite_connection import open_beside
+from nodes.storage.sqlite_connection import open_beside, too_many_bytes
 from nodes.storage.sqlite_digest import digest_at
 from nodes.storage.sqlite_errors import BROKEN, FAULTS, describe, failure
 from nodes.storage.sqlite_install import stage
 from nodes.storage.sqlite_layout import Layout, layout_of
 from nodes.storage.sqlite_sandbox import NOTHING
 from nodes.storage.sqlite_tables import refuse_misfits
+
+MAX_COPIED_BYTES = 8 * MAX_ROW_BYTES  # of the rows that a statement fetches
 
 
 class StoreView:
@@ -85,6 +89,8 @@ class StoreView:
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
         try:
             return read_at(self._connection, fragment, ts)
+        except apsw.NoMemError as error:
+            raise too_many_bytes() from error
         except BROKEN as error:
             raise failure(error) from error
         except FAULTS as error:
@@ -120,6 +126,8 @@ class StoreView:
                 rows.append(self._run(fragment))
             by_name = {layout.table.physical: layout for layout in self._fetched.values()}
             return Evaluation(rows, net_images(self._changes, by_name, self._fetched, earlier))
+        except apsw.NoMemError:
+            return Evaluation([], [], self._describe(too_many_bytes(), fragment))
         except BROKEN as error:
             raise failure(error) from error
         except FAULTS as error:
@@ -245,7 +253,9 @@ class StoreView:
     def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any]) -> None:
         keys, seen = ", ".join(_keys(table)), _seen(table)
         matching = f"(SELECT * FROM store.{table.physical}{condition}) AS {table.physical}"
-        found = f"SELECT * FROM {matching} WHERE {_is_unseen(table)}"
+        unseen = f"SELECT * FROM {matching} WHERE {_is_unseen(table)} LIMIT -1"  # so only these rows are counted
+        found = f"SELECT * FROM ({unseen}) WHERE {sizes.counting(table.columns, MAX_COPIED_BYTES)}"
+        self._connection.counted_bytes = 0
         values = tuple(params[: last_parameter(condition)])
         self._connection.is_trusting = True  # these rows were checked when they were written
         try:
@@ -281,11 +291,23 @@ class StoreView:
             self._connection.execute("SAVEPOINT trial")
             self._connection.execute(Layout(table).create)
             self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # another statement may use the table
+            if self._is_laid_out(table.id):
+                self._check_grown_rows(table)
         if isinstance(ddl, AddColumns) and self._is_laid_out(ddl.table.id):
             added = ddl.table.columns[-ddl.added :]
             values = "".join(f", {literal(column.default)} AS {quote(column.name)}" for column in added)
             rows = f"(SELECT *{values} FROM store.{ddl.table.physical})"
             refuse_misfits(self._connection, ddl, self._newest_layout(ddl.table.id).table, rows)
+
+    def _check_grown_rows(self, table: TableDef) -> None:
+        """Raises TooLarge if the defaults of new columns make a stored row too big."""
+        old = self._newest_layout(table.id).table
+        added = [each.older_value for each in table.columns[len(old.columns) :] if each.older_value is not None]
+        if added:
+            wide = f"SELECT * FROM store.{old.physical} WHERE {sizes.bytes_sql(old.columns)} > {sizes.SAFE_BYTES}"
+            with closing(self._connection.db.execute(wide)) as rows:
+                for row in rows:
+                    sizes.check_row([*row[1:], *added])
 
     def _layout(self, table: int, version: int) -> Layout:
         known = self._layouts.get((table, version))

@@ -14,13 +14,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodes.errors import BadRequest
+from nodes.limits import MAX_MESSAGE_BYTES
 
 FORMAT = 5  # the version of frames, handshake and messages; peers and clients with another one are refused
 
 LENGTH_BYTES = 4
 MAX_HANDSHAKE_BYTES = 1 << 10
-MAX_CLIENT_BYTES = (4 << 20) + (64 << 10)  # a request body of 4 MiB, and its frame
-MAX_NODE_BYTES = 64 << 20  # between nodes, and from a node to a client
+MAX_CLIENT_BYTES = MAX_MESSAGE_BYTES + (256 << 10)  # a request's values, its SQL and its frame
+MAX_NODE_BYTES = 4 * MAX_MESSAGE_BYTES  # between nodes, from a helper, and from a node to a client
 
 
 class FrameError(BadRequest):

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from nodes.limits import MAX_MESSAGE_BYTES
 from tests.api.problems import check_problem
 from tests.support.fake_api import KEY, TXN, FakeCluster
 
@@ -169,8 +170,13 @@ def test_too_many_statements_are_too_large(api: Any, cluster: FakeCluster) -> No
     assert cluster.asked == []
 
 
+def test_only_strings_may_make_a_body_long(api: Any, cluster: FakeCluster) -> None:
+    body = b'{"statements": [{"sql": "SELECT $1", "params": [["\\\\"%b]]}]}' % (b",0" * (3 << 20))
+    check_problem(api.generic("POST", PATH, body, content_type="application/json"), 413, "too_large")
+
+
 def test_a_body_over_the_limit_is_too_large_and_one_at_the_limit_is_read(api: Any, cluster: FakeCluster) -> None:
-    limit = 4 * 1024 * 1024
+    limit = MAX_MESSAGE_BYTES
     frame = b'{"statements": [{"sql": "SELECT $1", "params": [""]}]}'
     body = frame.replace(b'""', b'"' + b"x" * (limit - len(frame)) + b'"')
     assert api.generic("POST", PATH, body, content_type="application/json").status_code == 200

@@ -22,6 +22,7 @@ from nodes.errors import (
     Unavailable,
 )
 from nodes.requests import EXPIRED, Fate, Request, Statement
+from nodes.wire.frames import MAX_CLIENT_BYTES
 from nodes.wire.protocol import AskFate, Call, Done, StatusIs
 from tests.client.environments import Still
 from tests.client.fake_node import (
@@ -339,7 +340,9 @@ def test_a_string_in_place_of_the_parameter_list_is_refused(node: MakeNode, clie
 def test_a_request_over_the_limit_is_not_sent(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     with pytest.raises(TooLarge):
-        client(n1).execute("SELECT $1", ["x" * (5 << 20)])
+        client(n1).execute("SELECT $1", ["x" * MAX_CLIENT_BYTES])
+    with pytest.raises(TooLarge, match="values"):
+        client(n1).execute("SELECT $1", [[0] * (5 << 20)])
     assert n1.calls == []
 
 

@@ -11,6 +11,7 @@ from nodes import errors
 from nodes.core.txn import evaluated, steps
 from nodes.errors import StoreError
 from nodes.gateway import gateway
+from nodes.limits import MAX_ROW_BYTES
 from nodes.reports import activity
 from nodes.storage import sqlite_connection
 from tests.support.tidy import ROOT, source_files
@@ -104,6 +105,7 @@ def test_the_documented_limits_match_the_code() -> None:
         ("errors.md", r"of a result \(([\d,]+) on each shard"): sqlite_connection.RESULT_ROWS,
         ("errors.md", r"reads on one shard \(([\d,]+) MiB\)"): evaluated.MAX_BYTES >> 20,
         ("errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
+        ("sql.md", r"\| a row \| ([\d,]+) MiB"): MAX_ROW_BYTES >> 20,
         ("sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
         ("sql.md", r"\| result \| ([\d,]+) MiB"): sqlite_connection.RESULT_BYTES >> 20,
     }

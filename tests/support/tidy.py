@@ -17,6 +17,7 @@ FUNCTION_LINES_MAX = 50
 FLOORS = {
     "nodes.constants": 0,
     "nodes.ids": 0,
+    "nodes.limits": 0,
     "nodes.version": 0,
     "nodes.errors": 0,
     "nodes.requests": 0,

@@ -32,6 +32,7 @@ from nodes.errors import BadRequest, NotFound, TooLarge
 from txstore.once import once
 
 LARGE_BODY_BYTES = 64 << 10
+MAX_STRUCTURE_BYTES = 4 << 20  # of a body without the contents of its strings
 EXACT_DIGITS = 15  # a double keeps this many decimal digits
 INVALID = (msgspec.ValidationError, UnicodeError)
 SURROGATE = re.compile(r"[\ud800-\udfff]")
@@ -45,7 +46,7 @@ KINDS = {
     inspect.StrType: "a text",
 }
 
-# Parsing 4 MiB holds the GIL for tens of milliseconds, so only two threads at a time may parse a large body.
+# Parsing megabytes holds the GIL for tens of milliseconds, so only two threads at a time may parse a large body.
 _large_bodies = threading.BoundedSemaphore(2)
 _fields = once(lambda kind: {field.encode_name: field for field in msgspec.structs.fields(kind)})
 
@@ -59,6 +60,7 @@ class StrictJSONParser(BaseParser):
         body = _body_of(stream)
         try:
             with _large_bodies if len(body) > LARGE_BODY_BYTES else nullcontext():
+                _check_structure(body)
                 return _decoder.decode(body.decode())
         except UnicodeDecodeError as error:
             raise BadRequest("The body is not UTF-8.") from error
@@ -66,6 +68,14 @@ class StrictJSONParser(BaseParser):
             raise BadRequest("The body is nested too deeply.") from error
         except ValueError as error:
             raise BadRequest(f"The body is not JSON: {error}.") from error
+
+
+def _check_structure(body: bytes) -> None:
+    """Raises TooLarge for millions of small values, which would hold up this server and a node. Long ones are cheap."""
+    if len(body) > MAX_STRUCTURE_BYTES:
+        parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', MAX_STRUCTURE_BYTES // 2)
+        if len(parts) + sum(map(len, parts[::2])) > MAX_STRUCTURE_BYTES:
+            raise TooLarge(f"The body has over {MAX_STRUCTURE_BYTES} bytes outside its strings. Send fewer values.")
 
 
 def _body_of(stream: Any) -> bytes:

@@ -6,22 +6,19 @@
 from __future__ import annotations
 
 import gzip
-import logging
 from functools import partial
 from pathlib import Path
 
 from nodes.client import Cluster
 from nodes.client.bulk.calls import Progress
 from nodes.errors import SnapshotTooOld
+from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.requests import Definition
 from txstore.backups import archive, schema
 from txstore.backups.archive import BackupError, Manifest, SequenceState, TableFile, Tally
 from txstore.backups.jobs import TIMEOUT_S, Jobs
 
-MOST_ROW_BYTES = 2_000_000  # a load may send a row twice in one request
 MAX_SNAPSHOTS = 20
-
-logger = logging.getLogger(__name__)
 
 
 def back_up(cluster: Cluster, folder: Path, jobs: Jobs, keep: int = 0) -> tuple[Path, Manifest]:
@@ -72,6 +69,8 @@ def _save_table(cluster: Cluster, ts: int, part: Path, table: Definition, progre
     path = part / f"{table.id}.jsonl.gz"
     with gzip.open(path, "wb", compresslevel=1) as file:
         cluster.unload(table.name, tally := Tally(file), "jsonl", progress, TIMEOUT_S, ts)
-    if tally.longest > MOST_ROW_BYTES:
-        logger.warning("%s has a row of %d bytes, which may be too large for a restore", table.name, tally.longest)
+    if tally.longest >= MAX_MESSAGE_BYTES:
+        raise BackupError(
+            f"{table.name} has a row of {tally.longest} bytes as JSON, too many for a restore: shorten it"
+        )
     return TableFile(table.name, path.name, archive.sha256_of(path), tally.rows)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 from itertools import pairwise
+from sys import getsizeof
 from typing import NamedTuple
 
 from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
-from nodes.tokens import Token, name, statements_of
+from nodes.tokens import Token, is_long_string, name, statements_of, tokens_of
 from txstore.pgwire.errors import refusal
 
 READ, WRITE, DDL, OWN = "read", "write", "ddl", "own"
@@ -39,6 +40,10 @@ _SESSION_FUNCTIONS = frozenset((
 CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
 _PARAMETER = re.compile(r"\$[0-9]{1,9}")
 _ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
+_STRING = re.compile(
+    r"'(?P<plain>(?:[^']++|'')*+)'|[eE]'(?P<escaped>(?:[^'\\]++|\\.|'')*+)'|(?P<tag>\$\w{0,63}\$)(?P<raw>.*)(?P=tag)",
+    re.S,
+)
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
 
@@ -56,6 +61,7 @@ class Command(NamedTuple):
     may_read_catalogs: bool = False
     returns_rows: bool = False
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
+    literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
 
     @property
     def count(self) -> int:
@@ -65,7 +71,9 @@ class Command(NamedTuple):
     @property
     def size(self) -> int:
         """Returns its memory in bytes, roughly."""
-        return len(self.sql) + TOKEN_BYTES * (1 + len(self.marks) + len(self.tokens))
+        return (
+            len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * (1 + len(self.marks) + len(self.tokens))
+        )
 
     def with_casts(self, casts: Sequence[str]) -> Command:
         """Gives the parameters these types. "" leaves a type to PostgreSQL."""
@@ -84,7 +92,9 @@ class Command(NamedTuple):
 
     def located(self, error: StoreError) -> StoreError:
         """Makes the position of an error refer to the client's text."""
-        if position := error.info.detail.get("position"):
+        if self.literals:
+            error.info.detail = {key: value for key, value in error.info.detail.items() if key != "position"}
+        elif position := error.info.detail.get("position"):
             position -= sum(length for end, length in self.shifts if end < position)
             error.info.detail = {**error.info.detail, "position": self.start + position}
         return error
@@ -99,7 +109,7 @@ class Command(NamedTuple):
 def split(text: str) -> tuple[Command, ...]:
     """Leaves out empty statements. Raises BadRequest or TooLarge."""
     if len(text) > MOST_CHARACTERS:
-        raise TooLarge(f"a query has at most {MOST_CHARACTERS} characters: send many rows with COPY")
+        return tuple([_long_command(text, part) for part in statements_of(text, MOST_CHARACTERS)])
     if (found := _cache.get(text)) is None:
         found = _split(text)
         if len(text) <= CACHED_CHARACTERS and sum([2 + len(each.tokens + each.marks) for each in found]) < SHORT_TOKENS:
@@ -132,6 +142,35 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
     if found.count > MOST_PARAMETERS:
         raise refusal("42P02", f"there is no parameter ${found.count}")
     return found
+
+
+def _long_command(text: str, tokens: Sequence[Token]) -> Command:
+    """Turns long strings into parameters, whose types PostgreSQL infers in the same way. Django puts values into the
+    text, and a node could not read the typed tree of a constant that has megabytes."""
+    count = max([int(each.word[1:]) for each in tokens if _PARAMETER.fullmatch(each.word)], default=0)
+    pieces, literals, end = [], [], tokens[0].start
+    for token in [each for each in tokens if is_long_string(each.word)]:
+        literals.append(_string(text[token.start : token.end]))
+        pieces += [text[end : token.start], f" ${count + len(literals)} "]
+        end = token.end
+    sql = "".join(pieces) + text[end : tokens[-1].end]
+    found = _command(sql, tokens_of(sql), tokens[0].start)
+    if literals and (found.tokens or found.kind == DDL):
+        raise TooLarge(f"a query with this command has at most {MOST_CHARACTERS} characters")
+    marks = tuple([each for each in found.marks if int(each.word[1:]) <= count])
+    return found._replace(marks=marks, literals=tuple(literals))
+
+
+def _string(literal: str) -> str:
+    """Returns the value of a string constant. No query has NUL, so that can stand for an escaped backslash."""
+    if (found := _STRING.fullmatch(literal)) is None:
+        raise refusal("42601", "unterminated quoted string")
+    if found["tag"]:
+        return found["raw"]
+    if found["plain"] is not None:
+        return found["plain"].replace("''", "'")
+    text = found["escaped"].replace("\\\\", "\0")
+    return (_ESCAPE.sub(_unescaped, text) if "\\" in text else text.replace("''", "'")).replace("\0", "\\")
 
 
 def _kind(words: list[str]) -> tuple[str, str]:
@@ -217,8 +256,7 @@ class Words:
                 raise TooLarge(f"the values of a command have at most {MOST_VALUE_CHARACTERS} characters")
             return value
         if re.fullmatch(r"[eE]?'.*'", word, re.S):
-            text = self.next()[1 if word[0] == "'" else 2 : -1]
-            return _ESCAPE.sub(_unescaped, text) if word[0] != "'" else text.replace("''", "'")
+            return _string(self.next())
         if word in ("-", "+") or word[:1].isdigit():
             number = self.take("-", "+").strip("+") + (self.next().lstrip("0") or "0")
             return f"{number}.{self.next()}" if self.take(".") else number

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from nodes.errors import DID_NOT_HAPPEN, StoreError, TooLarge
+from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.requests import Column
 from txstore.pgwire import commands, portals
 from txstore.pgwire import settings as names
@@ -28,7 +29,7 @@ from txstore.pgwire.wire.channel import Channel, Closed
 from txstore.pgwire.wire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, Fields
 
 MOST_TOGETHER = 1_000
-MOST_VALUE_BYTES = 64 << 20  # of the texts that a message's binary values become
+MOST_VALUE_BYTES = MAX_MESSAGE_BYTES  # of the texts that a message's binary values become
 
 _BEGIN_NOTHING = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
 ALWAYS_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE

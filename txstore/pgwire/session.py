@@ -7,6 +7,7 @@ from functools import partial
 
 from nodes.client.aio import Cluster
 from nodes.errors import NotSupported, StoreError, TooManyRequests
+from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.requests import Column, Result
 from txstore.pgwire import commands, functions
 from txstore.pgwire import settings as names
@@ -24,7 +25,7 @@ from txstore.pgwire.wire import messages, types
 from txstore.pgwire.wire.binary import Codecs
 from txstore.pgwire.wire.channel import Channel
 
-MOST_BYTES = 16 << 20  # of a message
+MOST_BYTES = 2 * MAX_MESSAGE_BYTES  # a longer message ends the connection, so a row that is too big must fit
 
 (_SETTING,) = commands.split("SELECT current_setting($1, true)")
 

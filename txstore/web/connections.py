@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
 from nodes.errors import ErrorInfo
+from nodes.limits import MAX_MESSAGE_BYTES
 from txstore.web.answers import problem
 from txstore.web.crowd import Crowd
 from txstore.web.limits import Limits
@@ -26,7 +27,7 @@ RATE = 64 << 10
 HEAD_BYTES_MAX = 64 << 10
 HEADERS_MAX, PIPELINE_MAX = 200, 64
 """One packet can bring thousands of headers or of whole requests. The parser stops where there are too many."""
-REQUEST_BYTES_MAX = 16 << 20
+REQUEST_BYTES_MAX = MAX_MESSAGE_BYTES + (12 << 20)
 """The server refuses a body over the API's limit, but reads and discards it, so that the sender gets to see the error.
 Beyond this size it closes the connection instead."""
 

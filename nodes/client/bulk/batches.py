@@ -12,6 +12,7 @@ from itertools import chain, islice
 from typing import NamedTuple
 from uuid import UUID, uuid5
 
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from nodes.client.bulk.layout import Layout
@@ -22,16 +23,21 @@ from nodes.requests import Statement
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 1 << 20
 
+_decode_rows = json.Decoder(list[dict[str, Raw]]).decode
+
 
 class Batch(NamedTuple):
-    """`texts` are those of `Layout.insertion`."""
+    """`texts` are those of `Layout.insertion`. Those after the first need only the `counted` columns."""
 
     texts: list[str]
     records: list[Record]
+    counted: Collection[str] = ()
 
     def statements(self) -> list[Statement]:
-        rows = b",".join([record.text for record in self.records]).decode()
-        return [Statement(text, [f"[{rows}]"]) for text in self.texts]
+        rows = counted = b"[%b]" % b",".join([record.text for record in self.records])
+        if len(rows) > 2 * BATCH_BYTES and len(self.texts) > 1:  # a request has no room for a long row twice
+            counted = json.encode([{name: row.get(name) for name in self.counted} for row in _decode_rows(rows)])
+        return [Statement(text, [(counted if at else rows).decode()]) for at, text in enumerate(self.texts)]
 
 
 def batches(layout: Layout, records: Iterator[Record], skip: int, most_rows: int) -> Iterator[Batch]:
@@ -40,17 +46,18 @@ def batches(layout: Layout, records: Iterator[Record], skip: int, most_rows: int
     if first is None:
         return
     texts, batch, size = layout.insertion(first.names), list[Record](), 0
+    counted = [column.name for column in layout.columns if column.sequence]
     for record in islice(_checked(layout, first, records), skip, None):
         if most_rows and batch and size + len(record.text) > BATCH_BYTES:
-            yield Batch(texts, batch)
+            yield Batch(texts, batch, counted)
             batch, size = [], 0
         batch.append(record)
         size += len(record.text)
         if len(batch) == most_rows:
-            yield Batch(texts, batch)
+            yield Batch(texts, batch, counted)
             batch, size = [], 0
     if batch:
-        yield Batch(texts, batch)
+        yield Batch(texts, batch, counted)
 
 
 def _checked(layout: Layout, first: Record, others: Iterable[Record]) -> Iterator[Record]:

@@ -19,8 +19,9 @@ from nodes import compiled
 from nodes.client.bulk import formats
 from nodes.client.bulk.records import Record
 from nodes.errors import ErrorInfo, StoreError, TooLarge, Unavailable
+from nodes.limits import MAX_MESSAGE_BYTES
 
-MOST_ROWS, MOST_BYTES = 50_000, 8 << 20  # the bytes are those of the rows as JSON objects
+MOST_ROWS, MOST_BYTES = 50_000, MAX_MESSAGE_BYTES  # the bytes are those of the rows as JSON objects
 MEMORY_BYTES, CPU_S, PATIENCE_S = 512 << 20, 5, 30
 FRUGAL = {"ARROW_DEFAULT_MEMORY_POOL": "system", "OMP_NUM_THREADS": "1"}  # or libraries reserve that memory at once
 

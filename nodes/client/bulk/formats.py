@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 from collections.abc import Iterable, Iterator
+from itertools import accumulate
 from pathlib import PurePath
 from types import ModuleType
 from typing import IO, Protocol
@@ -16,6 +17,9 @@ from nodes.client.bulk.records import Record, from_csv, from_json_lines
 from nodes.errors import BadRequest, NotSupported
 from nodes.requests import Value
 
+MAX_DEPTH = 900  # a reader of JSON stops at Python's recursion limit
+
+_NOT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
 _NEEDS_QUOTES = re.compile(r'[",\r\n]|^(\\\.)?\Z|^\ufeff').search  # PostgreSQL's COPY ends at a line with \.
 
 
@@ -71,12 +75,20 @@ class _JsonLines:
         self._keys = [f"{msgspec.json.encode(column.name).decode()}:" for column in layout.columns]
 
     def add(self, rows: list[list[Value]]) -> bool:
-        pairs = ([key + (text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows)
+        pairs = ([key + _shallow(text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows)
         self._file.write(_lines(f"{{{','.join(each)}}}" for each in pairs))
         return True
 
     def close(self) -> None:
         self._file.flush()
+
+
+def _shallow(json: str) -> str:
+    """Turns a value into a string if it is nested too deeply for the reader."""
+    if json[0] not in "[{" or json.count("[") + json.count("{") <= MAX_DEPTH:
+        return json
+    depth = max(accumulate(1 if each in "[{" else -1 for each in _NOT_BRACKETS.sub("", json)))
+    return json if depth <= MAX_DEPTH else msgspec.json.encode(json).decode()
 
 
 def _field(text: str | None) -> str:

@@ -10,6 +10,7 @@ from nodes.requests import Value
 
 CSV, JSON_LINES, PARQUET = FORMATS = ("csv", "jsonl", "parquet")
 PAGE_ROWS, PAGE_VALUES = 20_000, 200_000
+MAX_BOOLEANS = 1 << 20
 
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
     format_type(pg_basetype(atttypid), NULL), attgenerated <> '',
@@ -102,6 +103,8 @@ def _printed(column: Column, format: str) -> str:
         needs_text = rf"""{text} ~ '^(null|"|\s)|\s$|[\n\r]|\\u'"""
     elif column.base.removesuffix("[]") in _PLAIN:  # only the text shows bounds that do not begin at 1
         needs_text = f"{text} LIKE '[%'"
+        if column.base == "boolean[]":  # as JSON it has three times its size
+            needs_text += f" OR cardinality({name}) > {MAX_BOOLEANS}"
     else:
         return f"to_json({text})::text"
     return f"(CASE WHEN {needs_text} THEN to_json({text}) ELSE to_json({name}) END)::text"

@@ -14,8 +14,9 @@ from typing import IO, Any, NamedTuple
 import msgspec
 
 from nodes.errors import BadRequest, TooLarge
+from nodes.limits import MAX_MESSAGE_BYTES
 
-MOST_LINE_BYTES, MOST_COLUMNS = 8 << 20, 1_000
+MOST_LINE_BYTES, MOST_COLUMNS = MAX_MESSAGE_BYTES, 1_000
 
 _FIELD = re.compile(r'"([^"]*+(?:""[^"]*+)*+)"(,|\Z)|([^",]*+)(,|\Z)')
 _encode = msgspec.json.Encoder().encode

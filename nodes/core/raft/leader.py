@@ -22,6 +22,8 @@ from nodes.core.replicated_log import NEAR_ENTRIES, NotLeader
 if TYPE_CHECKING:
     from nodes.core.raft.replica import RaftReplica
 
+MAX_PROBE_BYTES = 1 << 20
+
 _Batches = dict[tuple[int, int], tuple[Append, int]]
 
 
@@ -237,12 +239,13 @@ class Leader(Role):
 
     def _room(self, progress: Progress) -> int | None:
         """Returns the byte limit of the next Append, 0 for an empty probe, or None if nothing should be sent."""
-        timing = self.replica.timing
+        timing, log = self.replica.timing, self.replica.log
         if progress.probing:
             if progress.waits:
                 return None
-            return timing.max_batch_bytes if self._is_heard(progress) and not progress.needs_store else 0
-        log = self.replica.log
+            # A probe is repeated until it is answered, so it must not carry an entry that takes longer to arrive.
+            is_huge = progress.next_slot <= log.last_slot and log.size_at(progress.next_slot) > MAX_PROBE_BYTES
+            return timing.max_batch_bytes if self._is_heard(progress) and not (progress.needs_store or is_huge) else 0
         if progress.next_slot > log.last_slot:
             return None
         room = progress.room(timing.max_inflight_bytes)

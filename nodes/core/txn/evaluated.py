@@ -10,13 +10,14 @@ from nodes.core.locks import IS, IX, JOIN, MODES, Node, X
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.states import Active, LockNeed
 from nodes.errors import ErrorInfo
+from nodes.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 from nodes.sql import keys
 from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image, ShardRows
 
 QUICK_MS = 5.0  # a statement may block the event loop this long; a helper process runs slower ones
 QUICK_FRAGMENTS, QUICK_VALUES = 100, 2_000  # measured: an INSERT of more values hardly ever ends within QUICK_MS
 MAX_IMAGES = 10_000
-MAX_BYTES = 8 << 20  # limits a transaction's log entry, and the rows that it returns, on each shard
+MAX_BYTES = MAX_MESSAGE_BYTES  # limits a transaction's log entry, and the rows that it returns, on each shard
 MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
 
 TOOK_TOO_LONG = ErrorInfo("too_large", "canceling statement due to statement timeout: it took too long", "57014")
@@ -98,7 +99,7 @@ def bytes_of(reply: ShardRows) -> int:
 def _size(value: object) -> int:
     if isinstance(value, str):
         return len(value) if value.isascii() else len(value.encode())
-    return len(value) if isinstance(value, bytes) else 8
+    return len(value) if isinstance(value, bytes) else NUMBER_BYTES
 
 
 def over_length(entry: bytes) -> ErrorInfo | None:
@@ -110,11 +111,11 @@ def over_length(entry: bytes) -> ErrorInfo | None:
 
 
 def over_step(size: int) -> ErrorInfo | None:
-    """Returns an error if one step of an interactive transaction adds too many bytes of images."""
+    """Returns an error if one evaluation adds too many bytes of images."""
     if size <= MAX_BYTES:
         return None
     words = f"the statements write {size} bytes on one shard; at most {MAX_BYTES} are allowed at once: split them"
-    return ErrorInfo("too_large", words, "54000")
+    return ErrorInfo("too_large", words, "54000", detail={"changes": 0})
 
 
 def image_locks(engine: Engine, held: Mapping[Node, int], images: Sequence[Image]) -> LockNeed:

@@ -80,7 +80,7 @@ class Check(msgspec.Struct, array_like=True, tag="check"):
     def _find(self, stored: Stored, columns: tuple[int, ...], keys: Tuples) -> Reading:
         compared = [reads.compared_of(stored.table, at) for at in columns]
         is_one_enough = self.step == 1 and len(columns) == 1
-        return reads.find(self.asker, stored, Wanted([(compared, keys)], limit=int(is_one_enough)))
+        return reads.find(self.asker, stored, Wanted([(compared, keys)], limit=int(is_one_enough), only=columns))
 
     def _check_unique(self, keys: Tuples) -> tuple[Check, Reading] | None:
         index = self.constraint

@@ -1,11 +1,12 @@
 """Chooses how to find rows, by primary key, by an index or by a scan, and builds the fragments that read them.
 
-A fragment returns one row: the number of rows that it found, these rows packed (rows.py), and the last one alone. It
+A fragment returns one row: the number of rows that it found, these rows packed (rows.py), and the last one's key. It
 locks what it searches, like any other statement (binding.py). It may return more rows than were asked for.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain, product
@@ -13,6 +14,7 @@ from math import prod
 
 import msgspec
 
+from nodes.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
 from nodes.requests import Value
 from nodes.sql.binding import MAX_KEYS, Keys, placeholders, snapshot_of
 from nodes.sql.fast.expressions import joined, last_parameter
@@ -25,6 +27,8 @@ MOST_VALUES = 10_000  # a fragment has this many values each for keys, for other
 MOST_KEYS = 50_000  # more keys are slower than a scan
 MOST_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
 FEW_KEYS = 100  # the event loop of a shard tries to read this many itself
+
+_PARAMETER = re.compile(r"\?([0-9]+)")
 
 Parts = dict[str, list[Fragment]]
 Tuples = list[tuple[Value, ...]]
@@ -52,6 +56,7 @@ class Reading(msgspec.Struct, array_like=True):
     limit: int = 0
     order: list[Order] = []
     is_whole: bool = True  # see `First`
+    only: tuple[int, ...] = ()  # see `Wanted`
 
 
 @dataclass
@@ -62,6 +67,7 @@ class Wanted:
     hold, and take `params`; `ranges` repeats some of them as (expression, operator, value). If `limit` is not 0, that
     many rows are enough, the first ones in `order`. `after` maps shards to the key after which their rows begin.
     For a page of a result, `last` has the values in `order` after which the rows begin, or is [] for the first page.
+    If `only` has positions, the rows need just these columns and their keys.
     """
 
     equal: list[tuple[list[str], Tuples]] = field(default_factory=list)
@@ -73,6 +79,12 @@ class Wanted:
     is_whole: bool = True
     after: dict[str, list[Value]] | None = None
     last: list[Value] | None = None
+    only: tuple[int, ...] = ()
+
+    def max_bytes(self, shards: int) -> int:
+        """The shards share the room of a page, unless it cannot become smaller."""
+        can_shrink = self.limit > 1 if self.after is not None else self.last is not None and not self.only
+        return MAX_ROW_BYTES // max(shards, 2) if can_shrink else MAX_MESSAGE_BYTES
 
     def keys(self, compared: Sequence[str]) -> Tuples:
         """Returns the possible values of as many leading expressions as have few of them."""
@@ -115,7 +127,7 @@ def find(asker: Asker, stored: Stored, wanted: Wanted) -> Reading:
         return direct
     entries, own = _entries(index, table, wanted)
     parts, how = read(asker, index, entries, own), f"by index {index.name}"
-    return Reading(asker, table, parts, how, index, direct, own.limit, list(own.order), wanted.is_whole)
+    return Reading(asker, table, parts, how, index, direct, own.limit, list(own.order), wanted.is_whole, wanted.only)
 
 
 def best_index(stored: Stored, wanted: Wanted) -> TableDef | None:
@@ -204,8 +216,10 @@ def _fragment(
     condition, params = _condition(table, keys, wanted, after)
     order = ", ".join([_sort_key(table, each) for each in wanted.order] if wanted.after is None else names)
     tail = (f" ORDER BY {order}" if order else "") + (f" LIMIT {wanted.limit}" if wanted.limit else "")
-    packed = f"SELECT count(*) AS found, {rows.packing(table)} AS packed FROM (SELECT * FROM "
-    head = f"SELECT found, CAST(packed AS BLOB), {'NULL' if wanted.after is None else _LAST} FROM ({packed}"
+    packing = rows.packing(table, wanted.only, wanted.max_bytes(asker.shards))
+    last = "NULL" if wanted.after is None else rows.last_key(table, "packed")
+    packed = f"SELECT count(*) AS found, {packing} AS packed FROM (SELECT * FROM "
+    head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
     start, is_few = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= FEW_KEYS
     return Fragment(
         asker.statement,
@@ -222,9 +236,6 @@ def _fragment(
     )
 
 
-_LAST = "CAST(json_array(packed -> '$[#-1]') AS BLOB)"
-
-
 def _condition(table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value]) -> tuple[str, list[Value]]:
     """Returns a WHERE clause and its parameters. It leaves out conditions that would need too many."""
     names = [table.columns[at].sql for at in table.primary_key]
@@ -232,8 +243,7 @@ def _condition(table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value]
     keyed = names[: len(keys[0])]
     others = [(own, tuples) for own, tuples in wanted.equal if not set(own) <= set(keyed)]
     others = [(own, tuples) for own, tuples in others if last_parameter(",".join(own)) <= MOST_VALUES]
-    used = max(map(last_parameter, [*conjuncts, *(each for own, _ in others for each in own)]), default=0)
-    params = [None if isinstance(value, list) else value for value in wanted.params[:used]]
+    params = _used_values(" ".join([*conjuncts, *(each for own, _ in others for each in own)]), wanted.params)
     for compared, tuples in [(keyed, keys), *others]:
         if compared and len(params) + len(compared) * len(tuples) <= 3 * MOST_VALUES:
             conjuncts.append(one_of(compared, len(tuples), len(params)))
@@ -245,6 +255,12 @@ def _condition(table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value]
         conjuncts.append(_behind(table, wanted.order, wanted.last, len(params)))
         params += wanted.last
     return f" WHERE {joined('AND', conjuncts)}" if conjuncts else "", params
+
+
+def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
+    """Leaves out the values that `sql` does not name, such as a long one that the statement writes."""
+    named, numbered = set(_PARAMETER.findall(sql)), enumerate(params[: last_parameter(sql)], 1)
+    return [value if str(number) in named and not isinstance(value, list) else None for number, value in numbered]
 
 
 def _behind(table: TableDef, order: Sequence[Order], last: list[Value], before: int) -> str:
@@ -277,6 +293,6 @@ def _sort_key(table: TableDef, order: Order) -> str:
     return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
 
 
-def by_keys(asker: Asker, table: TableDef, keys: Tuples) -> Parts:
+def by_keys(asker: Asker, table: TableDef, keys: Tuples, only: tuple[int, ...] = ()) -> Parts:
     """Returns fragments for the rows with these keys or key prefixes."""
-    return read(asker, table, keys, Wanted()) if keys else {}
+    return read(asker, table, keys, Wanted(only=only)) if keys else {}

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from nodes.requests import Value
-from nodes.sql import types
+from nodes.sql import sizes, types
 from nodes.sql.schema import BYTEA, ColumnDef, TableDef
 from nodes.sql.values import doubles
 
@@ -23,9 +23,18 @@ Packed = list[bytes]
 _decode = msgspec.json.Decoder(list[list[Any]]).decode
 
 
-def packing(table: TableDef) -> str:
-    """Returns the engine's aggregate that packs rows."""
-    return f"json_group_array(json_array({', '.join([_packed(column) for column in table.columns])}))"
+def packing(table: TableDef, only: Sequence[int], max_bytes: int) -> str:
+    """Returns the engine's aggregate that packs rows, and fails beyond about `max_bytes`. If `only` has positions, the
+    other columns are NULL, except for the key."""
+    kept = {at: each for at, each in enumerate(table.columns) if not only or at in only or at in table.primary_key}
+    values = ", ".join([_packed(kept[at]) if at in kept else "NULL" for at in range(len(table.columns))])
+    return f"json_group_array(json_array({values})) FILTER (WHERE {sizes.counting(kept.values(), max_bytes)})"
+
+
+def last_key(table: TableDef, packed: str) -> str:
+    """Returns the engine's expression that packs the last of the `packed` rows again, with nothing but its key."""
+    values = [f"{packed} -> '$[#-1][{at}]'" if at in table.primary_key else "NULL" for at in range(len(table.columns))]
+    return f"CAST(json_array(json_array({', '.join(values)})) AS BLOB)"
 
 
 def _packed(column: ColumnDef) -> str:

@@ -26,7 +26,7 @@ VALUE_BYTES = 20  # the size that a value counts as
 
 class Locate(msgspec.Struct, array_like=True, tag="locate"):
     """Returns the Reading for a scan. `sources` has the table and the rows of each scan that restricts this one.
-    The next five fields are as in `Wanted`. With a `shard`, it reads only there, and uses no index, because the
+    The next six fields are as in `Wanted`. With a `shard`, it reads only there, and uses no index, because the
     entries of an index are on other shards than their rows."""
 
     answer: ClassVar[Any] = Reading
@@ -42,6 +42,7 @@ class Locate(msgspec.Struct, array_like=True, tag="locate"):
     is_whole: bool = True
     after: dict[str, list[Any]] | None = None
     last: list[Any] | None = None
+    only: tuple[int, ...] = ()
     shard: str = ""
 
     @property
@@ -58,7 +59,7 @@ class Locate(msgspec.Struct, array_like=True, tag="locate"):
                 equal.append(([each.compared], [(value,) for value in found]))
         ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]
         wanted = Wanted(equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_whole, self.after)
-        wanted.last = self.last
+        wanted.last, wanted.only = self.last, self.only
         if not self.shard:
             return reads.find(self.asker, self.stored, wanted)
         reading = reads.find(self.asker, Stored(self.stored.table), wanted)
@@ -112,6 +113,7 @@ class Follow(msgspec.Struct, array_like=True, tag="follow"):
     table: TableDef
     index: TableDef
     entries: Packed
+    only: tuple[int, ...] = ()  # see `Wanted`
 
     @property
     def size(self) -> int:
@@ -119,7 +121,7 @@ class Follow(msgspec.Struct, array_like=True, tag="follow"):
 
     def run(self, _: object = None) -> Parts:
         keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]
-        return reads.by_keys(self.asker, self.table, keys)
+        return reads.by_keys(self.asker, self.table, keys, self.only)
 
 
 class Again(msgspec.Struct, array_like=True, tag="again"):

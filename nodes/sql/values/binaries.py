@@ -14,7 +14,7 @@ from typing import Any
 from nodes.errors import BadRequest
 from nodes.sql.values.semantics import SqlError
 
-_HEX_PAIRS = re.compile(r"(?:[0-9a-fA-F]{2}|[ \t\n\r])*+")
+_HEX_PAIRS = re.compile(r"(?:[0-9a-fA-F]{256}|[0-9a-fA-F]{2}|[ \t\n\r])*+")  # long runs are faster
 _ESCAPES = re.compile(rb"\\(\\|[0-3][0-7]{2})?")
 _UUID = re.compile(r"(?:[0-9a-fA-F]{4}-?){7}[0-9a-fA-F]{4}")
 

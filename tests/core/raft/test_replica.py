@@ -54,6 +54,20 @@ def test_a_truncation_just_before_a_store_is_installed_survives_a_restart(old: i
     assert (again.first_slot, again.last_slot, again.log.last_epoch) == (81, 80, new)
 
 
+def test_a_probe_leaves_out_a_huge_entry_which_follows_its_answer() -> None:
+    cluster = led_by_n1()
+    leader = cluster.nodes[1].replica
+    slot = leader.propose(bytes(2 << 20), leader.term)
+    leader.on_peer_lost(2)
+
+    def sent_to_n2() -> list[int]:
+        return [len(each.entries) for peer, each in leader.drain().sends if peer == 2 and isinstance(each, Append)]
+
+    assert sent_to_n2() == [0]
+    leader.receive(2, messages.Appended(leader.term, slot - 1))
+    assert sent_to_n2() == [1]
+
+
 def test_a_proposal_is_refused_unless_it_names_the_epoch_of_this_leadership() -> None:
     cluster = led_by_n1()
     leader, follower = cluster.nodes[1].replica, cluster.nodes[2].replica

@@ -44,6 +44,8 @@ SCHEMA = [
     "CREATE VIEW bosses AS SELECT name, boss FROM people GROUP BY name",
     "CREATE TABLE files (id serial PRIMARY KEY, content text)",
     "INSERT INTO files (content) VALUES (repeat('a', 1000000)), (repeat('b', 1900000))",
+    "CREATE TABLE deep (value jsonb)",
+    "INSERT INTO deep VALUES ((repeat('[', 2000) || repeat(']', 2000))::jsonb)",
     "CREATE TABLE nothing ()",
     "INSERT INTO nothing DEFAULT VALUES",
     "CREATE DOMAIN years AS int CHECK (VALUE >= 0)",
@@ -58,7 +60,7 @@ SCHEMA = [
     "INSERT INTO log VALUES (NULL, 'infinity'), ('twice', NULL), ('twice', NULL)",
     "SELECT nextval('falling'), nextval('falling')",
 ]
-TABLES = ("accounts", 'shop."Order\'s"', "people", "log", "empty", "nothing", "bosses")
+TABLES = ("accounts", 'shop."Order\'s"', "people", "log", "empty", "deep", "nothing", "bosses")
 MOVE = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
 
 

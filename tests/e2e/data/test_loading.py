@@ -22,6 +22,7 @@ import pytest
 from nodes.client import Cluster, aio
 from nodes.client.bulk.layout import FORMATS
 from nodes.errors import BadRequest, NotFound, StoreError
+from nodes.limits import MAX_MESSAGE_BYTES
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.logs import faults
@@ -300,7 +301,7 @@ def test_rest_refuses_files_that_would_hurt_others(client: Cluster, door: Door, 
         ("parquet", bomb, 413),
         ("parquet", b"PAR1 no file", 400),
         ("csv", b"a" + b"\n" * 4_000_000, 413),
-        ("csv", b"a" * (5 << 20), 413),
+        ("csv", b"a" * (MAX_MESSAGE_BYTES + 1), 413),
         ("csv", b"," * 4_000_000, 400),
         ("jsonl", b'{"a":' + b"[" * 60_000, 400),
     ):

@@ -141,7 +141,7 @@ def test_a_limit_follows_an_order_that_needs_no_sort(client: Cluster) -> None:
 
 
 def test_a_page_that_would_be_too_large_is_made_smaller(client: Cluster) -> None:
-    sql = "SELECT id, repeat('x', 100000) FROM orders"
+    sql = "SELECT id, repeat('x', 400000) FROM orders"
     with pytest.raises(TooLarge):
         client.query(sql)
     assert [row[0] for row in client.stream(sql, page_rows=1_000)] == list(range(ORDERS))

@@ -157,7 +157,7 @@ def test_an_error_in_a_helper_reaches_the_client(table: Cluster, sql: str, sqlst
 
 def test_an_oversized_result_raises_too_large(table: Cluster) -> None:
     with pytest.raises(TooLarge):
-        table.query("SELECT repeated, repeated, repeated FROM long_ones")
+        table.query(f"SELECT {', '.join(['repeated'] * 13)} FROM long_ones")
 
 
 def test_each_timeout_has_its_own_transaction_and_statement(local_cluster: LocalCluster, table: Cluster) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from monitoring.checks.rules import TITLES
 from nodes import ids
+from nodes.limits import MAX_MESSAGE_BYTES
 from tests.support.cluster import LocalCluster
 from tests.support.rest import PATH, Answer, Door, check_problem, transfer
 from tests.support.waiting import eventually
@@ -241,7 +242,7 @@ BODIES: dict[str, tuple[bytes, int, str]] = {
         "too_large",
     ),
     "too many bytes": (
-        b'{"statements": [{"sql": "DELETE FROM accounts"}], "x": "' + b"x" * (4 << 20) + b'"}',
+        b'{"statements": [{"sql": "DELETE FROM accounts"}], "x": "' + b"x" * MAX_MESSAGE_BYTES + b'"}',
         413,
         "too_large",
     ),

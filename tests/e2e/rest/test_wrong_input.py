@@ -60,7 +60,7 @@ BODIES: dict[str, tuple[bytes, int, str, str]] = {
     "a text for read_only": (requesting(DELETE, read_only="yes"), 400, "bad_request", ""),
     "the same key twice": (b'{"statements": [{"sql": "DELETE FROM kept", "sql": "SELECT 1"}]}', 400, "bad_request", ""),
     "nested deeply": (b"[" * 200_000, 400, "bad_request", ""),
-    "10 MB": (requesting(DELETE, x="x" * (10 * MIB)), 413, "too_large", ""),
+    "34 MB": (requesting(DELETE, x="x" * (34 * MIB)), 413, "too_large", ""),
     "10 MB of SQL": (requesting(DELETE, {"sql": "x" * (10 * MIB)}), 413, "too_large", ""),
     "10,000 statements": (requesting(*[DELETE] * 10_000), 413, "too_large", "54000"),
 }

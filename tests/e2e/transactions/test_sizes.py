@@ -33,7 +33,7 @@ def is_served(client: Cluster) -> bool:
 def test_a_transactions_writes_and_results_on_a_shard_are_limited(rows: Cluster) -> None:
     statement = ("UPDATE large SET b = b + 1 WHERE id = 1 RETURNING s, s, s, s", [])
     with pytest.raises(TooLarge):  # exceeding the CPU budget raises the same error
-        rows.execute_many([statement] * 3)
+        rows.execute_many([statement] * 7)
     assert is_served(rows)
 
 
@@ -44,10 +44,9 @@ def test_the_combined_result_of_many_reads_is_limited(rows: Cluster) -> None:
 
 def test_only_each_call_of_an_interactive_transaction_is_limited(rows: Cluster) -> None:
     rows.execute("CREATE TABLE grown (part INT, id INT, s TEXT, PRIMARY KEY (part, id)) SHARD BY (part)")
-    inserts = [("INSERT INTO grown VALUES (1, $1, $2)", [number, "y" * (3 * MIB)]) for number in range(4)]
-    at_once = "INSERT INTO grown VALUES (1, 0, $1), (1, 1, $1), (1, 2, $1), (1, 3, $1)"
+    inserts = [(f"INSERT INTO grown VALUES (1, $1, {' || '.join(['$2'] * 9)})", [n, "y" * MIB]) for n in range(4)]
     with pytest.raises(TooLarge, match="allowed at once: split them"):
-        rows.run(lambda txn: txn.execute(at_once, ["y" * (3 * MIB)]))
+        rows.run(lambda txn: txn.execute_many(inserts))
     assert is_served(rows)
     assert rows.query("SELECT count(*) FROM grown")[0] == [0]
     rows.run(lambda txn: [txn.execute(*each) for each in inserts])

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.errors import NotSupported, StoreError, TooLarge
+from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.requests import FIRST_TYPE_ID
 from txstore.pgwire import commands
 from txstore.pgwire.commands import DDL, OWN, Command, Words
@@ -22,7 +23,6 @@ from txstore.pgwire.wire.copy_formats import MALFORMED, Binary, Csv, Format, Opt
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
 MOST_NAME_CHARACTERS = 200
-MOST_ROW_BYTES = 8 << 20
 
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint
@@ -194,9 +194,11 @@ async def _batches(session: Session, format: Format) -> AsyncIterator[list[Row]]
             data += pieces.pop()
             if len(data) >= wanted or is_last:
                 rows = await session.user.convert(len(data), partial(format.read, data, is_last))
-                if len(data) > MOST_ROW_BYTES:
-                    raise TooLarge(f"a row of COPY has at most {MOST_ROW_BYTES} bytes")
-                wanted = len(data) + BATCH_BYTES
+                if len(data) > MAX_MESSAGE_BYTES:
+                    raise TooLarge(f"a row of COPY has at most {MAX_MESSAGE_BYTES} bytes")
+                if rows and wanted > 2 * BATCH_BYTES:  # the first row is long, and may fill a request by itself
+                    yield [rows.pop(0)]
+                wanted = len(data) + max(BATCH_BYTES, len(data) // 16)  # an unfinished row is scanned again each time
                 while rows:
                     yield rows[:BATCH_ROWS]
                     del rows[:BATCH_ROWS]

@@ -73,7 +73,8 @@ class Rows:
 
         async def next_page(_: bytes) -> Result:
             nonlocal count
-            rows = [row async for batch in self.batches(min(count, ROWS_AT_ONCE)) for row in batch] if count else []
+            most = min(count, ROWS_AT_ONCE, max(1, len(self._rows) - self._at))  # of one page, which limits their bytes
+            rows = [row async for batch in self.batches(most) for row in batch] if count else []
             count -= len(rows)
             self._is_beyond |= count > 0 and self.is_over
             return Result(rows=rows, next=b"more" if count and not self.is_over else b"")

@@ -57,7 +57,10 @@ class Transactions:
     async def describe(self, command: Command) -> Result:
         """Returns the result's columns and the `description`, without running the statement."""
         statement = Statement(command.sql, is_described=True, times=self._settings.times)
-        return (await self._one_shot(self._reading([statement]), [command])).results[0]
+        result: Result = (await self._one_shot(self._reading([statement]), [command])).results[0]
+        if command.literals and result.description is not None:
+            del result.description.parameters[command.count :]
+        return result
 
     async def evaluate(self, command: Command, params: Params) -> str | None:
         """Returns the only value of a SELECT, which it runs without locks."""
@@ -124,7 +127,7 @@ class Transactions:
         return [fetching.rows_of(command, result) for command, result in zip(commands, results, strict=True)]
 
     def _statement(self, command: Command, params: Params) -> Statement:
-        return Statement(command.sql, list(params), as_text=True, times=self._settings.times)
+        return Statement(command.sql, [*params, *command.literals], as_text=True, times=self._settings.times)
 
     @property
     def has_begun(self) -> bool:

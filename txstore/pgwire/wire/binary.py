@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from nodes.errors import NotSupported, TooLarge
+from nodes.limits import MAX_ROW_BYTES
 from nodes.requests import FIRST_TYPE_ID
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.wire import messages, types
@@ -42,7 +43,7 @@ _RANGE = re.compile(r"[\[(][^\])]*+.")
 _FIELD = re.compile(r'((?:"[^"]*+")++|[^,)]*+)[,)]')
 _DOUBLED = re.compile(r'(["\\])\1')
 _TEXTS, _JSONB = (18, 19, 25, 114, 142, 1042, 1043, types.VOID), 3802
-_MOST_DIMENSIONS, _MOST_ZEROS, _MOST_GROWTH, _MOST_CHARACTERS = 6, 100, 10, 4 << 20
+_MOST_DIMENSIONS, _MOST_ZEROS, _MOST_GROWTH, _MOST_CHARACTERS = 6, 100, 10, MAX_ROW_BYTES
 
 
 class Codec(NamedTuple):

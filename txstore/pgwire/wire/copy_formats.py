@@ -73,7 +73,7 @@ class _Lines(Format):
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         if is_last and data and not data.endswith(b"\n"):
             data += b"\n"
-        rows, at, text = [], 0, bytes(data)
+        rows, at, text = [], 0, bytes(data[: data.rfind(b"\n") + 1])
         while not self.is_finished and (found := self._line.match(text, at)):
             at, line = found.end(), found[1]
             self.is_finished = line == END

@@ -1,0 +1,9 @@
+"""Defines the largest row, from which the limits of all paths that carry rows follow (docs/architecture/8-sql.md)."""
+
+MAX_ROW_BYTES = 16 << 20
+
+MAX_MESSAGE_BYTES = 2 * MAX_ROW_BYTES + (1 << 20)
+"""Limits a request, a result, a log entry and a line of a file. Each has room for one row twice: as text, in which
+hex digits and escapes take two bytes for one, or as its image together with the result of RETURNING."""
+
+NUMBER_BYTES = 32  # a number counts this much in a result, because many small values cost more than one long one

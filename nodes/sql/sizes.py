@@ -1,0 +1,51 @@
+"""Measures rows, in Python and in the engine's SQL.
+
+*Invariant*: a row that `check_row` accepts fits into one message in each of its forms (nodes/limits.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from nodes.errors import TooLarge
+from nodes.limits import MAX_ROW_BYTES
+from nodes.sql.fast.expressions import joined
+from nodes.sql.schema import BOOLEAN, ColumnDef
+from nodes.sql.types import FLOATS, STORED_AS_INTEGERS
+
+SAFE_BYTES = MAX_ROW_BYTES // 4  # a row with fewer bytes of texts is within the limit, whatever characters they have
+NARROW_BYTES = 2 << 10  # `counting` saves the call of a Python function for smaller rows
+COUNT_BYTES = "count_bytes"
+
+_NUMBERS = frozenset((*STORED_AS_INTEGERS, *FLOATS, BOOLEAN))
+
+
+def check_row(row: Sequence[Any]) -> None:
+    """Raises TooLarge if no table may hold this row."""
+    size = sum([_size(value) for value in row if value is not None])
+    if size > MAX_ROW_BYTES:
+        message = f"row is too big: size {size}, maximum size {MAX_ROW_BYTES}"
+        raise TooLarge(f"{message}; the statement changed nothing. Split its long values over several rows")
+
+
+def _size(value: Any) -> int:
+    """JSON takes six bytes for most control characters, so a text counts at least half of its length there."""
+    if isinstance(value, str):
+        return max(len(value.encode()), len(msgspec.json.encode(value)) // 2 - 1)
+    return len(value) if isinstance(value, bytes) else 8
+
+
+def bytes_sql(columns: Iterable[ColumnDef]) -> str:
+    """Returns the engine's expression for the bytes of a row's texts."""
+    return joined(
+        "+", [f"ifnull(octet_length({each.sql}), 0)" for each in columns if each.type not in _NUMBERS] or ["0"]
+    )
+
+
+def counting(columns: Iterable[ColumnDef], max_bytes: int) -> str:
+    """Returns a condition that is true, but raises TooLarge once the statement has met `max_bytes` of wide rows."""
+    size = bytes_sql(columns)
+    return f"({size} < {NARROW_BYTES} OR {COUNT_BYTES}({size}, {max_bytes}))"

@@ -1,0 +1,144 @@
+"""Sends rows of the largest size along every path. The kinds of values differ in how much their texts expand."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import md5
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.errors import ProgramLimitExceeded
+
+from nodes.client import Cluster
+from nodes.limits import MAX_ROW_BYTES
+from tests.support.sql_server import SqlServer
+from tests.support.tiers import long
+from tests.support.waiting import TIMEOUT_S
+from txstore.backups.jobs import Jobs
+from txstore.backups.restoring import restore
+from txstore.backups.saving import back_up
+
+Connection = psycopg.Connection[Any]
+
+ROOM = MAX_ROW_BYTES - 16  # beside two numbers
+PATTERNS = {"bytes": b"\0\xff\\'", "escapes": "\\\"'\n" + '"' * 12, "unicode": "é😀\t\x01"}
+
+
+@pytest.fixture
+def db(connection: Connection) -> Iterator[Connection]:
+    connection.execute(f"SET statement_timeout = '{TIMEOUT_S:.0f}s'")
+    yield connection
+    connection.execute("DROP TABLE IF EXISTS children, wide")
+
+
+@pytest.fixture
+def client(server: SqlServer) -> Iterator[Cluster]:
+    with server.cluster.client() as connected:
+        yield connected
+
+
+def as_bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else value
+
+
+def digest(value: str | bytes) -> str:
+    """A failed assertion could not show the values themselves."""
+    return md5(as_bytes(value)).hexdigest()
+
+
+def digests(cursor: psycopg.Cursor[Any]) -> list[str]:
+    return [digest(row[-1]) for row in cursor]
+
+
+def create(db: Connection, kind: str) -> Any:
+    """Returns the value that fills a row of the new table."""
+    db.execute(f"CREATE TABLE wide (id serial PRIMARY KEY, n int, body {'bytea' if kind == 'bytes' else 'text'})")
+    return PATTERNS[kind] * (ROOM // len(as_bytes(PATTERNS[kind])))
+
+
+def back_up_and_restore(db: Connection, client: Cluster, folder: Path) -> None:
+    backup, _ = back_up(client, folder, Jobs())
+    db.execute("DROP TABLE IF EXISTS children, wide")
+    restore(client, backup, Jobs())
+
+
+@pytest.mark.parametrize("kind", ["bytes", long("escapes"), long("unicode")])
+def test_the_largest_row_is_written_restored_and_deleted(
+    db: Connection, client: Cluster, tmp_path: Path, kind: str
+) -> None:
+    value = create(db, kind)
+    inserted = psycopg.ClientCursor(db).execute("INSERT INTO wide VALUES (1, 1, %s) RETURNING body", [value])
+    assert digests(inserted) == [digest(value)]
+    back_up_and_restore(db, client, tmp_path)
+    db.execute("CREATE UNIQUE INDEX ON wide (n)")
+    assert digests(db.execute("DELETE FROM wide WHERE n = 1 RETURNING body", binary=True)) == [digest(value)]
+
+
+def test_no_write_makes_a_row_too_big(db: Connection) -> None:
+    create(db, "unicode")
+    db.execute("INSERT INTO wide VALUES (1, 1, %s)", ["x" * ROOM])
+    for sql in (
+        "UPDATE wide SET body = body || 'x' WHERE id = 1",
+        f"INSERT INTO wide VALUES (2, 2, repeat('é', {ROOM // 2 + 1}))",
+        f"INSERT INTO wide VALUES (2, 2, repeat(chr(1), {ROOM // 3 + 1}))",
+        "ALTER TABLE wide ADD more text DEFAULT 'x'",
+        "ALTER TABLE wide ALTER n TYPE text USING 'nine more'",
+    ):
+        with pytest.raises(ProgramLimitExceeded, match="row is too big"):
+            db.execute(sql)
+    db.execute("ALTER TABLE wide ADD more text")
+    assert db.execute("SELECT id, n, length(body), more FROM wide").fetchall() == [(1, 1, ROOM, None)]
+
+
+def test_long_strings_in_a_text_keep_their_values(db: Connection) -> None:
+    pad = "X" * 400_000
+    sql = rf"SELECT %s::int, '{pad}''\', E'{pad}\\n\n\'''', $Q${pad}'$$$Q$, 'short'"
+    row = db.execute(sql, [7], prepare=True).fetchone()
+    assert [str(each).removeprefix(pad) for each in row] == ["7", "'\\", "\\n\n''", "'$$", "short"]
+    with pytest.raises(psycopg.errors.SyntaxError, match="unterminated"):
+        db.execute(f"SELECT '{pad * 3}")
+    with pytest.raises(ProgramLimitExceeded, match="besides long strings"):
+        db.execute(f"SELECT {pad}, {pad}, {pad}")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "format"), [("bytes", "text"), ("escapes", "csv"), ("unicode", "binary")])
+def test_copy_moves_the_largest_row(db: Connection, kind: str, format: str) -> None:
+    value = create(db, kind)
+    db.execute("INSERT INTO wide VALUES (1, 1, %s), (2, 2, '')", [value])
+    with db.cursor().copy(f"COPY wide TO STDOUT (FORMAT {format})") as copy:
+        data = b"".join(copy)
+    db.execute("TRUNCATE wide")
+    with db.cursor().copy(f"COPY wide FROM STDIN (FORMAT {format})") as copy:
+        copy.write(data)
+    assert db.execute("SELECT md5(body) FROM wide ORDER BY id").fetchall() == [(digest(value),), (digest(""),)]
+
+
+@pytest.mark.long
+def test_the_client_and_a_feed_carry_the_largest_row(db: Connection, client: Cluster) -> None:
+    value = create(db, "unicode")
+    client.execute("INSERT INTO wide VALUES (1, 1, $1)", [value], timeout=TIMEOUT_S)
+    position = client.changes("wide").position
+    client.execute("UPDATE wide SET n = 2 WHERE id = 1", timeout=TIMEOUT_S)
+    (change,) = client.changes("wide", position, timeout=TIMEOUT_S).changes
+    assert [digest(each["body"]) for each in (change.before, change.after)] == [digest(value)] * 2
+
+
+@pytest.mark.long
+def test_a_table_of_several_such_rows_works(db: Connection, server: SqlServer, client: Cluster, tmp_path: Path) -> None:
+    value, count = create(db, "bytes"), 4
+    db.execute("CREATE TABLE children (id int PRIMARY KEY, parent int REFERENCES wide)")
+    with db.transaction():
+        for id in range(count):
+            db.execute("INSERT INTO wide VALUES (%s, %s, '')", [id, id])
+        db.execute("UPDATE wide SET body = %s WHERE n < 9", [value])
+    db.execute("INSERT INTO children SELECT id, id FROM wide")
+    assert db.execute("UPDATE wide SET n = -n").rowcount == count
+    db.execute("ALTER TABLE wide ALTER n TYPE bigint")
+    back_up_and_restore(db, client, tmp_path)
+    found = [(id, digest(body)) for id, body in db.execute("SELECT id, body FROM wide ORDER BY n")]
+    assert found == [(id, digest(value)) for id in reversed(range(count))]
+    db.execute("DELETE FROM children")
+    assert db.execute("DELETE FROM wide").rowcount == count
