@@ -22,11 +22,9 @@ def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
         size = sum(len(piece.packed) for piece in pieces)
         figures = f"rows={sum(piece.found for piece in pieces)} bytes={size} time={micros / 1000:.3f} ms"
         lines.append(f"Read {reading.table.name}, {reading.how} ({figures})")
-        fragments = [fragment for own in reading.parts.values() for fragment in own]
-        lines += [
-            f"  {piece.shard}: {_asked(fragment)} (rows={piece.found})"
-            for piece, fragment in zip(pieces, fragments, strict=True)
-        ]
+        for shard, fragments in reading.parts.items():
+            count = sum(piece.found for piece in pieces if piece.shard == shard)
+            lines.append(f"  {shard}: {'; '.join(map(_asked, fragments))} (rows={count})")
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
     return _result([*lines[:MOST_LINES], "PostgreSQL evaluates the gathered rows", *(f"  {line}" for (line,) in rows)])
 

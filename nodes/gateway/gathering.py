@@ -5,6 +5,9 @@
                         └───── if there are new ones ────┘
 
 Every read belongs to the transaction. So the statement is serializable without lock rules of its own.
+
+SKIP LOCKED is the exception. Its scans only peek at the rows that are free, and PostgreSQL chooses among them. Those
+that it has locked are then locked on their shards, before any write. If one is taken or changed, all begins again.
 """
 
 from __future__ import annotations
@@ -27,10 +30,18 @@ from nodes.sql.gather.reads import Asker
 from nodes.sql.gather.rows import Packed
 from nodes.sql.gather.steps import Compute, Locate
 from nodes.sql.plan import First, Stored
+from nodes.sql.schema import SKIP_LOCKED
 
 MOST_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard
 GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
+
+
+class _ChooseAgain(Exception):
+    """SKIP LOCKED must peek again, at `growth` times as many rows. Nothing was written."""
+
+    def __init__(self, growth: int) -> None:
+        self.growth = growth
 
 
 class Gathering:
@@ -41,6 +52,7 @@ class Gathering:
         self._plan = call.plan
         self._asker = Asker(number, gateway.surroundings.shards)
         self._checks: list[Check] = []
+        self._needed = 0  # the rows that LIMIT and OFFSET take together
 
     async def run(self) -> msgspec.Raw:
         """Returns the encoded Result. Raises StalePlan, IndexUseless if the shards should run the statement themselves,
@@ -74,15 +86,20 @@ class Gathering:
         wanted, limit = (0, 0) if first is None else await self._limits(first)
         while True:
             scans = await self._gather(first.scan if first and limit else -1, limit)
-            found = await self._evaluate(scans, is_last=True)
+            try:
+                found = await self._evaluate(scans, is_last=True)
+            except _ChooseAgain as again:
+                limit *= again.growth
+                continue
             await self._write(found)
-            if first is None or not scans[first.scan].is_cut or found.row_count >= wanted:
+            if first is None or not scans[first.scan].is_cut or found.row_count >= wanted or found.locked:
                 return await self._evaluate(scans, is_last=True, explains=True) if self._bound.is_explained else found
             limit *= GROWTH
 
     async def _limits(self, first: First) -> tuple[int, int]:
         """Returns how many rows the statement wants, and how many to read at first. 0 means all."""
         wanted, offset = [value or 0 for value in await self._reads.compute(Compute(first.limit, self._call.values))]
+        self._needed = wanted + offset
         return wanted, wanted + offset + 1 if 0 < wanted < MOST_BYTES and 0 <= offset < MOST_BYTES else 0
 
     async def _in_pages(self) -> Evaluated:
@@ -127,7 +144,7 @@ class Gathering:
         plan, scan = self._plan, self._plan.scans[at]
         numbers = [each.source[0] for each in scan.equal if each.source is not None and each.source[0] in found]
         sources = {each: (plan.tables[plan.scans[each].table].table, found[each].packed) for each in numbers}
-        asker = Asker(self._asker.statement, self._asker.shards, scan.writes, scan.wait)
+        asker = Asker(self._asker.statement, self._asker.shards, scan.writes, scan.wait, scan.wait == SKIP_LOCKED)
         return Locate(asker, plan.tables[scan.table], scan, self._call.values, plan.parameters, sources)
 
     async def _evaluate(
@@ -163,12 +180,27 @@ class Gathering:
                 raise StalePlan(0)
             if await blocks.were_too_few(found.counters):
                 continue
+            if found.locked:
+                await self._lock_chosen(found, scans)
             if not await self._add_concerned(found, rows):
                 break
         if found.error is not None:
             raise StoreError.of(found.error)
         await blocks.keep_settings(found.counters)
         return found
+
+    async def _lock_chosen(self, found: Evaluated, scans: dict[int, Fetched]) -> None:
+        """Locks the rows that SKIP LOCKED has chosen, or raises _ChooseAgain."""
+        plan, first = self._plan, self._plan.first
+        if first and scans[first.scan].is_cut and found.locked[plan.scans[first.scan].table][0] < self._needed:
+            raise _ChooseAgain(GROWTH)
+        if self._bound.is_explained:
+            return
+        seen = {plan.scans[at].table: set(each.uncut or each.packed) for at, each in scans.items()}
+        fetched = await self._reads.fetch([reading for _, reading in found.locked.values()])
+        for (table, (count, _)), locked in zip(found.locked.items(), fetched, strict=True):
+            if len(seen[table].intersection(locked.packed)) < count:
+                raise _ChooseAgain(1)
 
     async def _add_concerned(self, found: Evaluated, rows: list[dict[bytes, None]]) -> bool:
         """Returns whether PostgreSQL has missed rows that the changes concern."""

@@ -35,10 +35,12 @@ class Piece(NamedTuple):
 
 
 class Fetched(NamedTuple):
-    """Holds the rows of a reading. It `is_cut` if a limit has left some out."""
+    """Holds the rows of a reading. It `is_cut` if a limit has left some out. `uncut` has what the shards sent, if that
+    was more."""
 
     pieces: list[Piece]
     is_cut: bool = False
+    uncut: Sequence[bytes] = ()
 
     @property
     def packed(self) -> Packed:
@@ -166,7 +168,8 @@ class ShardReads:
             ) from None
         found = []
         for reading in readings:
-            pieces = [Piece(shard, *next(answers[shard]).rows[0]) for shard, own in reading.parts.items() for _ in own]
+            answered = [(shard, next(answers[shard])) for shard, own in reading.parts.items() for _ in own]
+            pieces = [Piece(shard, *row[:3]) for shard, answer in answered for row in answer.rows]
             if self.log is not None:
                 self.log.append((reading, pieces, self.statements.clock_us() - begun))
             found.append(await self._cut(reading, pieces))
@@ -174,11 +177,12 @@ class ShardReads:
 
     async def _cut(self, reading: Reading, pieces: list[Piece]) -> Fetched:
         """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
-        fetched = Fetched(pieces, any(0 < reading.limit <= piece.found for piece in pieces))
+        counts = [len(pieces)] if reading.asker.peeks else [piece.found for piece in pieces]
+        fetched = Fetched(pieces, any(0 < reading.limit <= count for count in counts))
         if not reading.order or not (fetched.is_cut or 0 < reading.limit < sum(piece.found for piece in pieces)):
             return fetched
         cut = Cut(reading.index or reading.table, fetched.packed, reading.order, reading.is_whole, reading.limit)
-        return Fetched([Piece("", reading.limit, await self.compute(cut), None)], is_cut=True)
+        return Fetched([Piece("", reading.limit, await self.compute(cut), None)], is_cut=True, uncut=fetched.packed)
 
     async def check(self, checks: Sequence[Check]) -> None:
         """Raises ConstraintViolation unless all checks hold."""

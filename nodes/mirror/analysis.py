@@ -63,23 +63,17 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
 
 
 def _shows_stored_offsets(plan: Plan) -> bool:
-    """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone.
-    It cannot skip locked rows, so such a statement shows the same times in UTC."""
-    if isinstance(plan.fast, Search) and plan.fast.skips_locked:
-        return False
+    """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone."""
     return bool(plan.times.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
 
 
 def _is_styled(mirror: Mirror, plan: Plan) -> bool:
-    """Only PostgreSQL can show a result in another DateStyle or IntervalStyle. Raises NotSupported for SKIP LOCKED."""
+    """Only PostgreSQL can show a result in another DateStyle or IntervalStyle."""
     styled = () if plan.times.shows_iso_dates else _WITH_DATES
     styled += ("INTERVAL",) if plan.times.interval_style else ()
     for column in plan.columns if styled else ():
         may_hold_any = not is_built_in(column.type) and not (column.type_id and mirror.is_enum(str(column.type_id)))
         if may_hold_any or column.type.startswith(styled):
-            if isinstance(plan.fast, Search) and plan.fast.skips_locked:
-                words = f'SKIP LOCKED with the column "{column.name}" in this DateStyle or IntervalStyle'
-                raise NotSupported(f"{words}: leave the column out, or RESET these settings")
             return True
     return False
 

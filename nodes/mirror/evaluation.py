@@ -22,14 +22,14 @@ from nodes.mirror import filling
 from nodes.mirror.connection import Cells, Lost, Result, string
 from nodes.mirror.mirror import Mirror
 from nodes.mirror.work import process, with_mirror
-from nodes.requests import Column
+from nodes.requests import Column, TimeSettings
 from nodes.requests import Result as StatementResult
 from nodes.sql import text, types
 from nodes.sql.bound import Call
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Changed, Changes
 from nodes.sql.gather.constraints import Check
-from nodes.sql.gather.reads import Asker, Reading
+from nodes.sql.gather.reads import Asker, Reading, by_keys
 from nodes.sql.gather.rows import Packed, Row
 from nodes.sql.plan import Stored
 from nodes.sql.schema import TEXT, Counter, TableDef
@@ -42,7 +42,8 @@ class Evaluated(msgspec.Struct, array_like=True):
 
     `result` is an encoded Result. `steps` are encoded Parts that write the changes. They, or the `error`, are right
     unless the `concerned` readings find new rows. `checks` follow the writes. `counters` has the next value of each
-    sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned.
+    sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned. With
+    SKIP LOCKED, `locked` has the number of rows that PostgreSQL has locked in each table, and a reading to lock them.
     """
 
     result: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"\xc0"))
@@ -53,6 +54,7 @@ class Evaluated(msgspec.Struct, array_like=True):
     counters: list[int] = []
     error: ErrorInfo | None = None
     is_stale: bool = False
+    locked: dict[int, tuple[int, Reading]] = {}
 
 
 class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
@@ -152,15 +154,39 @@ class _Evaluation:
     def _execute(self) -> Evaluated:
         work, connection = self._work, self._mirror.connection
         before = self._fill()
+        free = self._unlocked()
         sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
         returned, count = connection.execute(sql, self._params(), MAX_BYTES)
         found = self._result(returned, count)
+        found.locked = self._locked(free)
         if self._written:
             filling.reset_times(connection, self._plan.times, [each.table for each in self._written])
             changed = self._changes(before)
             found.concerned = changes.concerned(work.asker, self._plan, changed)
             found.checks = changes.checks(work.asker, self._plan, changed)
             found.steps = encoded_steps(work.asker, list(changed.values()))
+        return found
+
+    def _unlocked(self) -> list[Result]:
+        """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
+        plan = self._plan
+        if not plan.skipping:
+            return []
+        # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
+        script = ["SET LOCAL enable_nestloop = off", filling.setting_times(TimeSettings("UTC", "ISO, MDY", "postgres"))]
+        script += [f"{filling.selection(plan.tables[each.table].table, [])} WHERE xmax = '0'" for each in plan.skipping]
+        return self._mirror.connection.run("; ".join([*script, filling.setting_times(plan.times)]))
+
+    def _locked(self, free: list[Result]) -> dict[int, tuple[int, Reading]]:
+        found = {}
+        for scan, before, after in zip(self._plan.skipping, free, self._unlocked(), strict=True):
+            table = self._plan.tables[scan.table].table
+            locked = filling.found_in(before, table, [], filling.places_in(after))
+            if table.has_hidden_key:
+                filling.identify(table, locked, self._rows[scan.table])
+            asker = msgspec.structs.replace(self._work.asker, writes=scan.writes, wait=scan.wait)
+            parts = by_keys(asker, table, [rows.key_of(table, each.row) for each in locked])
+            found[scan.table] = len(locked), Reading(asker, table, parts, "by key")
         return found
 
     def _fill(self) -> list[Result]:

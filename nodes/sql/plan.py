@@ -115,7 +115,7 @@ class Scan(msgspec.Struct, array_like=True):
     """Describes the rows that one scan of PostgreSQL's plan needs from `tables[table]`.
 
     They satisfy all `equal` and all `conjuncts`, which include the `ranges`. A scan that `writes` finds rows that may
-    be changed, or that the statement locks for update. `wait` is WAIT or NOWAIT.
+    be changed, or that the statement locks for update. `wait` is WAIT, NOWAIT or SKIP_LOCKED.
     """
 
     table: int
@@ -183,6 +183,10 @@ class Gathered(msgspec.Struct, array_like=True):
     may_replace_rows: bool = False
     reads_catalogs: bool = False
     times: TimeSettings = DEFAULT_TIMES
+
+    @property
+    def skipping(self) -> list[Scan]:
+        return [scan for scan in self.scans if scan.wait == SKIP_LOCKED]
 
 
 # -- both

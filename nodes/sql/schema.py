@@ -264,13 +264,14 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
 
     The last `keys` values of a row are its key, and the shard strips them. If `keys` is 0, the plan's locks suffice.
     NOWAIT raises 55P03 unless all locks are free. SKIP_LOCKED omits locked rows and returns at most `limit` others (-1
-    means all); it returns no rows if the fragment's own `locks` are not free.
+    means all); it returns no rows if the fragment's own `locks` are not free. If it `peeks`, it locks no row.
     """
 
     mode: str
     wait: int
     keys: int
     limit: int = -1
+    peeks: bool = False
 
 
 class Since(msgspec.Struct, array_like=True, frozen=True):

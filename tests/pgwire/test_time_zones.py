@@ -103,8 +103,7 @@ def test_times_are_read_and_shown_in_the_sessions_style(connection, database: st
 def test_what_cannot_follow_a_style_is_refused(connection: psycopg.Connection[Any]) -> None:
     connection.execute("CREATE TABLE jobs (id int PRIMARY KEY, day date)")
     connection.execute("INSERT INTO jobs VALUES (1, '2024-03-04'); SET DateStyle = 'SQL, DMY'")
-    with pytest.raises(psycopg.errors.FeatureNotSupported, match='the column "day"'):
-        connection.execute("SELECT * FROM jobs FOR UPDATE SKIP LOCKED")
+    assert connection.execute("SELECT day FROM jobs FOR UPDATE SKIP LOCKED").pgresult.get_value(0, 0) == b"04/03/2024"
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="RESET DateStyle"):
         connection.execute("UPDATE jobs SET day = day + 1 RETURNING day", binary=True)
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="ISO 8601"):

@@ -248,7 +248,7 @@ _after(RowLocking, "arrive")(lambda self, result, *arguments: _if(result, "row l
 
 @_after(RowLocking, "_free")
 def _left_out(self: RowLocking, result: Any, active: Any, fragment: Any, rows: Any, changed: Any) -> Iterator[str]:
-    wanted = min(len(rows), fragment.rows.limit)
+    wanted = len(rows) if fragment.rows.limit < 0 else fragment.rows.limit
     yield from _if(result != rows[:wanted], "row that SKIP LOCKED left out")
 
 

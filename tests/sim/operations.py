@@ -128,7 +128,8 @@ def _mark(marker: int, source: int, target: int, amount: int) -> tuple[str, list
     )
 
 
-CLAIM = "SELECT id, balance FROM accounts ORDER BY balance, id LIMIT $1 FOR UPDATE SKIP LOCKED"
+CLAIM = "SELECT id, balance FROM accounts ORDER BY balance, id LIMIT $1 FOR UPDATE SKIP LOCKED"  # it is gathered
+CLAIM_ON_SHARDS = "SELECT id, balance FROM accounts WHERE id % $1 = 0 ORDER BY balance, id FOR UPDATE SKIP LOCKED"
 
 STATEMENTS: dict[str, Any] = {
     "add": _add,
@@ -139,7 +140,7 @@ STATEMENTS: dict[str, Any] = {
     "grab": lambda account: ("SELECT balance FROM accounts WHERE id = $1 FOR UPDATE NOWAIT", [account], -1),
     "share": lambda limit: ("SELECT id, balance FROM accounts WHERE balance < $1 ORDER BY id FOR SHARE", [limit], -1),
     "pick": lambda limit: ("SELECT id, balance FROM accounts WHERE balance < $1 ORDER BY id FOR UPDATE", [limit], -1),
-    "claim": lambda most: (CLAIM, [most], -1),
+    "claim": lambda most: (CLAIM if most == 2 else CLAIM_ON_SHARDS, [most], -1),
     "claimed": lambda *accounts: (CLAIM, [len(accounts)], -1),
     "lift": lambda limit: ("UPDATE accounts SET balance = balance + 1 WHERE balance < $1", [limit], -1),
     "sum": lambda: ("SELECT SUM(balance), COUNT(*) FROM accounts", [], -1),

@@ -14,6 +14,7 @@ import pytest
 
 from nodes.requests import Begun, Statement
 from nodes.wire.protocol import ROLLBACK, RUN, Within
+from tests.sim.operations import as_received
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS
@@ -117,7 +118,10 @@ class Transaction:
         self._driver.gateway.sessions.begin(0, b"", self.told.append)
         self.wait()
         self._begun: Begun = self.told.pop()
-        self._driver.gateway.sessions.within(Within(0, self._begun.id, RUN, 1, [Statement(sql)]), self.told.append)
+        self.run(sql)
+
+    def run(self, sql: str) -> None:
+        self._driver.gateway.sessions.within(Within(0, self._begun.id, RUN, 0, [Statement(sql)]), self.told.append)
 
     def wait(self) -> list[Any]:
         """Runs until the answer comes, or until the statement waits for a lock."""
@@ -149,3 +153,15 @@ def test_others_wait_for_a_gathered_statement_or_not(simulation: Simulation, nam
     first.roll_back()
     assert [sql for sql, told in answers.items() if not told] == feature.blocks
     assert not [told for told in answers.values() if told and isinstance(told[0], Exception)]
+
+
+def test_of_two_workers_that_choose_the_same_free_row_one_chooses_again(simulation: Simulation) -> None:
+    workers = [Transaction(simulation, "SELECT 1") for _ in range(2)]
+    for each in workers:
+        each.wait().clear()
+    for each in workers:
+        each.run("SELECT id FROM stock ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED")
+    claimed = [as_received(each.wait()[0])[0].rows for each in workers]
+    for each in workers:
+        each.roll_back()
+    assert sorted(claimed) == [[[1]], [[2]]]

@@ -15,7 +15,7 @@ from tests.sql.expressions import TABLE, rows
 LAST_DIGITS = 1e-12  # the relative difference allowed between sums in different orders
 DOCUMENTED = re.compile(
     "avg of a double precision beyond|outside the years 1 to 9999|a LIKE pattern that ends with its escape"
-    "|OFFSET together with SKIP LOCKED|SKIP LOCKED in a statement with|several statements in one text|CREATE TABLE AS"
+    "|several statements in one text|CREATE TABLE AS"
     "|SELECT INTO|as a statement; docs/sql.md|a temporary table|the row type of a table or a view"
 )
 

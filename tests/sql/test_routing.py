@@ -70,9 +70,9 @@ def test_skip_locked_locks_only_what_it_finds(ledger):
     where = "WHERE account = 5 AND number = 7"
     assert locks(ledger, f"SELECT * FROM ledger {where} FOR UPDATE SKIP LOCKED") == {shard(5): [("IX", b"")]}
     assert locks(ledger, "SELECT note FROM ledger FOR SHARE SKIP LOCKED") == {n: [("IS", b"")] for n in (1, 2, 3)}
-    made = bound(ledger, "SELECT note FROM ledger ORDER BY note LIMIT $1 FOR UPDATE SKIP LOCKED", [4])
+    made = bound(ledger, f"SELECT note FROM ledger {where} ORDER BY note LIMIT $1 FOR UPDATE SKIP LOCKED", [4])
     assert {part.rows for part in made.fragments.values()} == {RowLocks("X", SKIP_LOCKED, 2, 4)}
-    assert [part.params[-2:] for part in made.fragments.values()] == [[4, 0]] * 3
+    assert [part.params[-2:] for part in made.fragments.values()] == [[4, 0]]
 
 
 def test_lists_of_full_keys_lock_every_key(ledger):

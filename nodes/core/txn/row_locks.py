@@ -10,7 +10,8 @@ The wait ends after FLIGHT_TICKS, because a prepared transaction may be waiting 
 No lock protects the rows while a helper searches them for SKIP LOCKED. So every row that another transaction had locked
 for writing during the search is skipped, as if it were still locked.
 
-*Invariant*: each returned row is locked, and is the last committed version or this transaction's own.
+*Invariant*: each returned row is the last committed version or this transaction's own. It is locked, unless the
+fragment only peeks at the free rows (nodes/gateway/gathering.py).
 *Left out*: rows that the plan locks by their full keys, which work as in any other statement.
 """
 
@@ -157,7 +158,7 @@ class RowLocking:
             need = [one for row in given for one in self._need(fragment, rows, row)]
             if rows.wait == WAIT:
                 waited += need
-            elif not self._take(active, need):
+            elif not rows.peeks and not self._take(active, need):
                 return Evaluation([], [], self._not_available(active, fragment, need)), []
             found.rows[place] = ShardRows([row[: -rows.keys] for row in given], len(given))
         return found, waited

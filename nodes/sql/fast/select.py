@@ -9,7 +9,6 @@ partial groups and are grouped again.
 
 from __future__ import annotations
 
-from nodes.errors import NotSupported
 from nodes.sql.binding import snapshot_of
 from nodes.sql.fast import operators
 from nodes.sql.fast.expressions import Scope, Typed, Untranslatable, last_parameter, texts
@@ -125,6 +124,9 @@ def plan_select(scope: Scope, query: Node) -> Search:
         return Search(None, None, pool.constants, whole, whole, bounds=bounds)
     locking = _locking(query)
     is_exclusive, skips = bool(locking and locking.mode == "X"), bool(locking and locking.wait == SKIP_LOCKED)
+    is_on_one_shard = all(len(equalities.get(at, ())) == 1 for at in table.shard_by)
+    if skips and bounds and (query["limitOffset"] or not is_on_one_shard):
+        raise Untranslatable  # each shard would lock rows that the statement does not return
     way = route(table, equalities, pool, is_exclusive, skips=skips)
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
     if locking and (skips or (is_exclusive and way.depth < len(table.primary_key))):
@@ -171,8 +173,6 @@ def _over(table: TableDef, head: str, tail: str, condition: str) -> Texts:
 def _bounds(scope: Scope, query: Node, pool: Pool) -> tuple[int, int] | None:
     clauses = query["limitCount"], query["limitOffset"]
     limit, offset = (pool.position(scope.translate(node)) if node else -1 for node in clauses)
-    if query["limitOffset"] and any(mark["waitPolicy"] == "1" for mark in query["rowMarks"] or ()):
-        raise NotSupported("OFFSET together with SKIP LOCKED")
     return (limit, offset) if any(clauses) else None
 
 

@@ -13,7 +13,7 @@ from nodes.sql.fast.expressions import Names
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.scans import Scans
 from nodes.sql.plan import Gathered, Reference, Scan, Stored
-from nodes.sql.schema import CATALOG_TABLE, SEQUENCE, TABLE, TableDef
+from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
 from nodes.sql.tree import Node
 
 UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
@@ -48,12 +48,17 @@ class Planner:
         self._add_sequences(statement["planTree"], nodes, loaded)
         marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != "0"]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in marks]
-        if not writes:
+        if plan.skipping:
+            for at, scan in enumerate(plan.scans):
+                if scan.wait == SKIP_LOCKED:
+                    scans.cover(at, _unique_keys(plan.tables[scan.table]))
+            plan.first = scans.first_free(nodes)
+        elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
-            plan.first, plan.stream = scans.first(), scans.stream() if is_split else None
+            plan.first, plan.stream = scans.first(statement["planTree"]), scans.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
             plan.paged = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
-        plan.rounds = _rounds(plan)
+        plan.rounds = _rounds(plan, scans.covered)
 
     def _number(self, table: TableDef) -> int:
         if table.name not in self._numbers:
@@ -177,10 +182,16 @@ def _certain_values(top: Node, names: Names) -> list[str]:
     return [id for id in found if id]
 
 
-def _rounds(plan: Gathered) -> list[list[int]]:
+def _unique_keys(stored: Stored) -> list[set[int]]:
+    details = [indexes.detail_of(each) for each in stored.indexes if not each.builder]
+    unique = [each for each in details if each.is_unique and not each.condition and each.timing == IMMEDIATE]
+    return [set(stored.table.primary_key), *({key.column for key in each.keys} for each in unique)]
+
+
+def _rounds(plan: Gathered, covered: set[int]) -> list[list[int]]:
     """Begins with the scans that find few rows, and continues with those that their rows restrict."""
-    left, done, rounds = list(range(len(plan.scans))), set[int](), []
-    ranks = [_rank(plan, at) for at in left]
+    left, done, rounds = [at for at in range(len(plan.scans)) if at not in covered], set[int](), []
+    ranks = {at: _rank(plan, at) for at in left}
     while left:
         linked = [at for at in left if any(each.source and each.source[0] in done for each in plan.scans[at].equal)]
         now = [at for at in left if ranks[at] == 0] or linked or [min(left, key=ranks.__getitem__)]

@@ -2,6 +2,7 @@
 
 A fragment returns one row: the number of rows that it found, these rows packed (rows.py), and the last one's key. It
 locks what it searches, like any other statement (binding.py). It may return more rows than were asked for.
+With SKIP LOCKED it returns such a row for each free one, and locks no range.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from nodes.sql.fast.expressions import joined, last_parameter
 from nodes.sql.gather import indexes, rows
 from nodes.sql.patience import check_copies
 from nodes.sql.plan import Order, Stored
-from nodes.sql.schema import CATALOG_TABLE, NUMERIC, WAIT, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.schema import CATALOG_TABLE, NUMERIC, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks, TableDef
 
 MOST_VALUES = 10_000  # a fragment has this many values each for keys, for other equalities and for its conjuncts
 MOST_KEYS = 50_000  # more keys are slower than a scan
@@ -41,6 +42,7 @@ class Asker(msgspec.Struct, array_like=True, frozen=True):
     shards: int
     writes: bool = False
     wait: int = WAIT
+    peeks: bool = False  # see `RowLocks`
 
 
 class Reading(msgspec.Struct, array_like=True):
@@ -123,7 +125,7 @@ def find(asker: Asker, stored: Stored, wanted: Wanted) -> Reading:
     parts, how = read(asker, table, keys, wanted), "by key" if keys[0] else "scan"
     order = list(wanted.order) if wanted.last is None else []  # a page keeps more than the first `limit` rows
     direct = Reading(asker, table, parts, how, None, None, wanted.limit, order, wanted.is_whole)
-    if (index := best_index(stored, wanted)) is None:
+    if asker.wait == SKIP_LOCKED or (index := best_index(stored, wanted)) is None:
         return direct
     entries, own = _entries(index, table, wanted)
     parts, how = read(asker, index, entries, own), f"by index {index.name}"
@@ -200,6 +202,8 @@ def read(asker: Asker, table: TableDef, keys: Tuples, wanted: Wanted) -> Parts:
 
 def _locks(asker: Asker, table: TableDef, locator: Keys, keys: Tuples) -> list[Lock]:
     intention, whole = ("IX", "SIX") if asker.writes else ("IS", "S")
+    if asker.wait == SKIP_LOCKED:
+        return [Lock(table.id, b"", intention)]
     if not keys[0] or len(keys) > MAX_KEYS:
         return [Lock(table.id, b"", whole)]
     mode = "X" if asker.writes and len(keys[0]) == len(table.primary_key) else whole
@@ -215,22 +219,30 @@ def _fragment(
     names = [table.columns[at].sql for at in table.primary_key]
     condition, params = _condition(table, keys, wanted, after)
     order = ", ".join([_sort_key(table, each) for each in wanted.order] if wanted.after is None else names)
-    tail = (f" ORDER BY {order}" if order else "") + (f" LIMIT {wanted.limit}" if wanted.limit else "")
-    packing = rows.packing(table, wanted.only, wanted.max_bytes(asker.shards))
-    last = "NULL" if wanted.after is None else rows.last_key(table, "packed")
-    packed = f"SELECT count(*) AS found, {packing} AS packed FROM (SELECT * FROM "
-    head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
+    tail, mode = f" ORDER BY {order}" if order else "", "X" if asker.writes else "S"
+    row_locks = None if asker.wait == WAIT else RowLocks(mode, asker.wait, 0)
+    if asker.wait == SKIP_LOCKED:
+        head = f"SELECT 1, CAST(json_array({rows.packing_one(table)}) AS BLOB), NULL, {', '.join(names)} FROM "
+        tail += f" LIMIT ?{len(params) + 1} OFFSET ?{len(params) + 2}"
+        params += [wanted.limit or -1, 0]
+        row_locks = RowLocks(mode, SKIP_LOCKED, len(names), wanted.limit or -1, asker.peeks)
+    else:
+        packing = rows.packing(table, wanted.only, wanted.max_bytes(asker.shards))
+        last = "NULL" if wanted.after is None else rows.last_key(table, "packed")
+        packed = f"SELECT count(*) AS found, {packing} AS packed FROM (SELECT * FROM "
+        head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
+        tail += f" LIMIT {wanted.limit}))" if wanted.limit else "))"
     start, is_few = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= FEW_KEYS
     return Fragment(
         asker.statement,
-        f"{head}{table.physical}{condition}{tail}))",
+        f"{head}{table.physical}{condition}{tail}",
         params,
         [(table.id, table.version)],
         locks,
         writes=False,
-        snapshot_sql=f"{head}{snapshot_of(table, len(params) + 1)}{condition}{tail}))",
+        snapshot_sql=f"{head}{snapshot_of(table, len(params) + 1)}{condition}{tail}",
         point=is_few and len(keys[0]) == len(names),
-        rows=None if asker.wait == WAIT else RowLocks("X" if asker.writes else "S", asker.wait, 0),
+        rows=row_locks,
         condition=(start, start + len(condition)),
         is_narrow=is_few,
     )

@@ -37,6 +37,10 @@ def last_key(table: TableDef, packed: str) -> str:
     return f"CAST(json_array(json_array({', '.join(values)})) AS BLOB)"
 
 
+def packing_one(table: TableDef) -> str:
+    return f"json_array({', '.join([_packed(column) for column in table.columns])})"
+
+
 def _packed(column: ColumnDef) -> str:
     name = column.sql
     if column.type == BYTEA:

@@ -32,10 +32,10 @@ _DISCARDED = [(OUTER, INNER), (INNER,), (), (OUTER,), (OUTER, INNER), (INNER,), 
 _DRIVING = [(OUTER, INNER), (OUTER,), (), (INNER,), (OUTER,), (OUTER,), (INNER,), (INNER,)]
 """The rows of a driving side give their results one by one, independent of each other."""
 _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
-_PASSING = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG")  # their variables are those of their inputs
+_PASSING = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
-_SCALAR_SUBQUERY = "4"
+_GIVING_VALUES = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
 
 
 @dataclass(frozen=True)
@@ -50,13 +50,14 @@ class Origin:
 @dataclass
 class Scans:
     """Collects the `scans` of a plan. `table_of` returns the number and the definition of the table with an id, or None
-    for a relation that only the mirror has."""
+    for a relation that only the mirror has. The `covered` scans need not be read, because others find their rows."""
 
     statement: Node
     names: Names
     parameters: int
     table_of: Callable[[str], tuple[int, TableDef] | None]
     scans: list[Scan] = field(default_factory=list)
+    covered: set[int] = field(default_factory=set)
     _tables: list[TableDef] = field(default_factory=list)
     _numbers: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
     _places: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
@@ -72,8 +73,9 @@ class Scans:
         """`known` holds the origins of the parameters that the node can see."""
         for initial in node["initPlan"] or ():
             plan = self._visit_subplan(initial, known)
-            if initial["subLinkType"] == _SCALAR_SUBQUERY:
-                known = _with(known, initial["setParam"], [self._origin(plan, plan["targetlist"][0]["expr"])])
+            if initial["subLinkType"] in _GIVING_VALUES:
+                origins = [self._origin(plan, each["expr"]) for each in plan["targetlist"]]
+                known = _with(known, initial["setParam"], origins)
         self._add_scan(node, known)
         for name in ("lefttree", "righttree", "subplan", "appendplans", "mergeplans"):
             if name == "righttree" and (given := node.get("nestParams")):
@@ -104,6 +106,8 @@ class Scans:
             number = self._numbers[id(node)]
             return Origin(number, self._tables[number].visible[place])
         below = node.get("subplan") or (variable["varno"] in SIDES and node[SIDES[variable["varno"]]])
+        if node[""] == "CTESCAN":
+            below = self.statement["subplans"][int(node["ctePlanId"]) - 1]
         if not below or node[""] not in _PASSING or node.get("groupingSets"):
             return None
         found = self._origin(below, below["targetlist"][place]["expr"])
@@ -123,10 +127,6 @@ class Scans:
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == at and mark["strength"] != "0":
                 scan.writes, scan.wait = scan.writes or int(mark["strength"]) >= FOR_UPDATE, WAITS[mark["waitPolicy"]]
-        if scan.wait == SKIP_LOCKED:
-            raise NotSupported(
-                "SKIP LOCKED in a statement with joins, subqueries or functions that shards cannot evaluate"
-            )
         self._numbers[id(node)] = len(self.scans)
         self.scans.append(scan)
         self._tables.append(found[1])
@@ -139,7 +139,7 @@ class Scans:
                 self._add_filter(scan, scope, part)
 
     def _add_parameter(self, scan: Scan, scope: Scope, part: Node, known: dict[str, Origin]) -> None:
-        """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` for one of the client."""
+        """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
         if not self._is_equality(part):
             return
         for one, other in (part["args"], part["args"][::-1]):
@@ -148,6 +148,8 @@ class Scans:
                 item = scope.translate(one)
                 if given["paramkind"] == "0" and item.uses_row and not item.may_fail:
                     scan.equal.append(Equal(item.compared, item.type, item.column, array=int(given["paramid"]) - 1))
+                elif given["paramkind"] == "1":
+                    self._link(scan, item, known.get(given["paramid"]))
             elif given[""] == "PARAM" and given["paramkind"] == "1" and part[""] == "OPEXPR":
                 self._link(scan, scope.translate(one), known.get(given["paramid"]))
 
@@ -196,9 +198,36 @@ class Scans:
 
     # -- scans that need not be read whole
 
-    def first(self) -> First | None:
-        """Returns how the first rows of one scan can answer `ORDER BY … LIMIT`."""
-        top = self.statement["planTree"]
+    def cover(self, skipping: int, unique_keys: list[set[int]]) -> None:
+        """All scans of a table see the same rows in the mirror. So beside one that skips locked rows, the others may
+        only look those rows up again, by one of these sets of columns. Raises NotSupported."""
+        read = [node["ctePlanId"] for node in tree.walk(self.statement) if node[""] == "CTESCAN"]
+        if len(set(read)) < len(read):  # the columns of a key could come from different rows
+            unique_keys = [key for key in unique_keys if len(key) == 1]
+        for at, scan in enumerate(self.scans):
+            if at == skipping or scan.table != self.scans[skipping].table:
+                continue
+            same = {each.column for each in scan.equal if each.source == (skipping, each.column)}
+            fixed = {each.column for each in scan.equal if _has_one_value(each) and each in self.scans[skipping].equal}
+            if scan.wait == SKIP_LOCKED or not any(key <= same | fixed and key & same for key in unique_keys):
+                feature = f"SKIP LOCKED in a statement that also reads other rows of {self._tables[at].name}"
+                raise NotSupported(f"{feature}: find the locked rows again by a unique key, or use two statements")
+            self.covered.add(at)
+        for equal in [each for scan in self.scans for each in scan.equal]:
+            if equal.source is not None and equal.source[0] in self.covered:
+                equal.source = (skipping, equal.source[1])
+
+    def first_free(self, nodes: list[Node]) -> First | None:
+        """Works like `first` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row."""
+        for node in [each for each in nodes if each[""] == "LIMIT" and each["lefttree"][""] == "LOCKROWS"]:
+            if not any(each[""] == "PARAM" and each["paramkind"] == "1" for each in tree.walk(node)):
+                first = self.first(node)
+                if first is not None and self.scans[first.scan].wait == SKIP_LOCKED:
+                    return first
+        return None
+
+    def first(self, top: Node) -> First | None:
+        """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`."""
         if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == "1":
             return None
         try:
@@ -206,20 +235,20 @@ class Scans:
             bounds = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
         except Untranslatable:
             return None
-        scans, order, is_whole = self._leaders(top["lefttree"])
+        scans, order, is_whole = self._leaders(top["lefttree"], top)
         return First(scans[0], order, is_whole, texts(", ".join(bounds))) if scans else None
 
     def stream(self) -> Stream | None:
         """Returns how the result can be split into pages. The choice must be the same for each page, so it depends on
         the text rather than on the plan: it is the table that gives the order, or else the first one that can serve."""
-        scans, order, is_whole = self._leaders(self.statement["planTree"])
+        scans, order, is_whole = self._leaders(self.statement["planTree"], self.statement["planTree"])
         if not scans:
             return None
         scan, named = min(scans, key=self._places.__getitem__), [each.column for each in order]
         rest = [Order(at, False, False) for at in self._tables[scan].primary_key if at not in named]
         return Stream(scan, order + rest) if is_whole or not rest else None
 
-    def _leaders(self, top: Node) -> tuple[list[int], list[Order], bool]:
+    def _leaders(self, top: Node, query: Node) -> tuple[list[int], list[Order], bool]:
         """Returns the scans whose first rows in an order give the first results of `top`, that order, and whether it
         has all sort keys. A nested loop keeps the order of its outer side, so the sort may lie below joins."""
         node = top
@@ -228,7 +257,7 @@ class Scans:
         if node[""] == "SORT":
             scan, order = self._order(node)
             return [scan] if scan in self.drivers(node["lefttree"]) else [], order, len(order) == int(node["numCols"])
-        is_sorted = any(each["ressortgroupref"] != "0" for each in self.statement["planTree"]["targetlist"] or ())
+        is_sorted = any(each["ressortgroupref"] != "0" for each in query["targetlist"] or ())
         return [] if is_sorted and node[""] not in ("SEQSCAN", "HASHJOIN") else self.drivers(top), [], True
 
     def _as_column_of(self, scan: int, origin: Origin) -> Origin:
@@ -258,7 +287,8 @@ class Scans:
         """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result."""
         if node[""] == "SEQSCAN" and id(node) in self._numbers:
             number = self._numbers[id(node)]
-            return [number] if sum(scan.table == self.scans[number].table for scan in self.scans) == 1 else []
+            same = {at for at, scan in enumerate(self.scans) if scan.table == self.scans[number].table}
+            return [number] if same - self.covered == {number} else []
         if node[""] in JOINS:
             return [each for side in _DRIVING[int(node["jointype"])] for each in self.drivers(node[SIDES[side]])]
         below = node.get("subplan") or node["lefttree"]
@@ -273,6 +303,11 @@ def _bare(expression: Node) -> Node:
     while expression[""] == "RELABELTYPE" and int(expression["resulttype"]) in types.NATIVE:
         expression = expression["arg"]
     return expression
+
+
+def _has_one_value(equal: Equal) -> bool:
+    computed = 0 if equal.computed is None else 1 + equal.computed.current.count(",")
+    return equal.column >= 0 and len(equal.constants) + computed == 1
 
 
 def _is_relabelled(coercion: Node) -> bool:
