@@ -16,10 +16,10 @@ PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durati
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
 # services), curl, strace (to see what reached the disk), a browser, libfaketime (wrong clocks), a
-# compiler for the nodes, Prometheus, Alertmanager, and Java with the JDBC driver.
+# compiler for the nodes, Prometheus, Alertmanager, nginx, and Java with the JDBC driver.
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
 TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-headless-shell fonts-dejavu-core \
-	libfaketime gcc python3-dev prometheus prometheus-alertmanager $(JDBC_PACKAGES)
+	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl $(JDBC_PACKAGES)
 
 .PHONY: help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests decay histories harm failover soak bench \
 	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \

@@ -53,6 +53,7 @@ x-front: &front
   secrets: [django-secret-key, database-url, broker-url]
   environment: &front-environment
     TXSTORE_NODES_AT: *nodes-at
+    TXSTORE_PUBLIC_URL: ${TXSTORE_PUBLIC_URL:-}
     DATABASE_URL_FILE: /run/secrets/database-url
     TXSTORE_BROKER_URL_FILE: /run/secrets/broker-url
 
@@ -123,7 +124,7 @@ services:
     depends_on:
       prepare: {condition: service_completed_successfully}
     healthcheck:
-      test: [CMD, python, -c, "import socket; socket.create_connection(('sql', 5433), timeout=4)"]
+      test: [CMD, python, -c, "from psycopg import pq; exit(pq.PGconn.ping(b'host=sql port=5433 user=ping connect_timeout=4'))"]
       interval: 15s
       timeout: 5s
       start_period: 60s
@@ -137,6 +138,7 @@ services:
     secrets: [cluster-secret, operator-secret, django-secret-key, database-url, broker-url]
     environment:
       <<: *front-environment
+      TXSTORE_SERVERS: http://web:8000,postgresql://sql:5433
       TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
     volumes: ["backups:/var/lib/txstore"]
     depends_on: &after-broker

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from threading import Timer
 from typing import Any
@@ -15,16 +16,23 @@ class BriefConnection(HTTPConnection):
     """Limits the time for the whole response to its `timeout`, which otherwise applies to each read."""
 
     def getresponse(self) -> HTTPResponse:
-        end = Timer(self.timeout, _end, [self.sock])
-        end.start()
-        try:
+        with shut_down_after(self.timeout, self.sock):
             return super().getresponse()
-        finally:
-            end.cancel()
 
 
 class BriefSecureConnection(BriefConnection, HTTPSConnection):
     pass
+
+
+@contextmanager
+def shut_down_after(seconds: float, connection: socket.socket) -> Iterator[None]:
+    """Ends the connection if the block takes longer than that."""
+    end = Timer(seconds, _end, [connection])
+    end.start()
+    try:
+        yield
+    finally:
+        end.cancel()
 
 
 def _end(connection: socket.socket) -> None:

@@ -25,7 +25,10 @@ ENVIRONMENT = with_files(os.environ)
 SECRET_KEY = HOME.django_secret_key()
 DEBUG = False
 PROXIES = environment.proxies(os.environ)
-ALLOWED_HOSTS = os.environ.get("TXSTORE_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]").split(",")
+PUBLIC_URL = environment.public_url(ENVIRONMENT)
+globals().update(environment.origins(ENVIRONMENT))
+# Nothing grants access by the scheme, so a caller who forges this header only gets Secure cookies.
+SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
 
 INSTALLED_APPS = [
     "unfold",  # the theme must come before the admin
@@ -106,15 +109,16 @@ DATA_UPLOAD_MAX_MEMORY_SIZE = 4 << 20  # of a form
 WEB_LIMITS = limits_from(os.environ)
 BACKUPS = environment.backups(os.environ)
 
-# The monitoring app reaches the cluster, the registered databases, the backups and the receivers of alerts through
-# these settings.
+# The monitoring app reaches the cluster, the registered databases, the backups, the servers and the receivers of
+# alerts through these settings.
 STORE_CLIENT = "txstore.store.cluster"
 DATABASE_CONDITIONS = "txstore.databases.condition.conditions"
 BACKUP_CONDITION = "txstore.backups.schedule.condition"
+SERVER_PROBES = "txstore.worker.probes.probe_servers"
+SERVERS = environment.servers(ENVIRONMENT)
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
 ALERTMANAGER_URL = environment.alertmanager_url(ENVIRONMENT)
 ALERTMANAGER_PASSWORD = environment.alertmanager_password(ENVIRONMENT)
-PUBLIC_URL = environment.public_url(ENVIRONMENT)
 globals().update(environment.mail(ENVIRONMENT))
 
 # Tasks store no results, and the admin sets their intervals.

@@ -40,7 +40,7 @@ inhibit_rules:
 - source_matchers:
   - check = group_leader
   target_matchers:
-  - check =~ "canary|leader_changes|lock_blocking|commit_latency|aborts|reads_refused"
+  - check =~ "canary|server_answers|leader_changes|lock_blocking|commit_latency|aborts|reads_refused"
   equal:
   - txstore_url
 - source_matchers:

@@ -241,6 +241,28 @@ groups:
       description: The worker's log says why backups fail. `manage.py backup` makes one now.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#backup_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreServerDown
+    expr: max by (subject) (txstore_health_check_state{check="server_answers"}) == 2
+    labels:
+      check: server_answers
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'Server down: {{ $labels.subject }}'
+      description: Users get the same error. Read the log of that server, and restart it if it hangs.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#server_answers'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreServerDown
+    expr: max by (subject) (txstore_health_check_state{check="server_answers"}) == 3
+    labels:
+      check: server_answers
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'Server down: {{ $labels.subject }}'
+      description: Users get the same error. Read the log of that server, and restart it if it hangs.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#server_answers'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreLeaderChanges
     expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
     labels:

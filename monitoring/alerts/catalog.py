@@ -14,6 +14,7 @@ SEVERITIES = {WARN: "warning", FAIL: "critical"}
 # An alert is named after the problem, where the title of its check describes the healthy state.
 PROBLEMS = TITLES | {
     "node_answers": "Node down",
+    "server_answers": "Server down",
     "group_leader": "Group without leader",
     "in_doubt_age": "Transaction in doubt",
     "watch": "Health checks stopped",
@@ -45,7 +46,7 @@ _SLOW = ("commit_latency", "aborts", "reads_refused")
 INHIBITIONS = (
     Inhibition("node_answers", ("replica_lag", "fsync_latency", "clock_difference"), same_subject=True),
     Inhibition("node_answers", ("leader_changes", *_SLOW)),
-    Inhibition("group_leader", ("canary", "leader_changes", "lock_blocking", *_SLOW)),
+    Inhibition("group_leader", ("canary", "server_answers", "leader_changes", "lock_blocking", *_SLOW)),
     Inhibition("in_doubt_age", ("lock_blocking", *_SLOW)),
     Inhibition("lock_blocking", ("commit_latency", "aborts")),
     Inhibition("fsync_latency", ("replica_lag", "journal_size"), same_subject=True),

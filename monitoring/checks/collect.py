@@ -20,6 +20,7 @@ from monitoring.checks.canary import Canary
 from monitoring.checks.databases import Condition
 from monitoring.checks.metric_rules import Readings
 from monitoring.checks.rules import Sight, Trial
+from monitoring.checks.servers import Probe
 from monitoring.checks.verdicts import FAIL
 from monitoring.invariants.status import samples as invariants
 from monitoring.metrics import recent
@@ -108,6 +109,12 @@ def backups() -> Backups | None:
     return found
 
 
+def servers() -> list[Probe]:
+    """The function that SERVER_PROBES names runs a query at each web server and SQL server."""
+    found: list[Probe] = import_string(settings.SERVER_PROBES)()
+    return found
+
+
 SOURCES: dict[str, Any] = {
     "status": status,
     "metrics": readings,
@@ -115,4 +122,5 @@ SOURCES: dict[str, Any] = {
     "databases": databases,
     "invariants": invariants,
     "backups": backups,
+    "servers": servers,
 }

@@ -25,6 +25,7 @@ LEADER = "group_leader"  # a missing leader counts even if this check is disable
 FROM_NODES = ("status", "metrics")
 HEADLINES = {
     ("node_answers", FAIL): "{} has not answered",
+    ("server_answers", FAIL): "{} has not answered",
     (LEADER, FAIL): "{} has had no leader",
     ("invariants", FAIL): "The invariant {} has been broken",
     (WATCH, FAIL): "{} has been silent",

@@ -18,6 +18,7 @@ from monitoring.checks.backups import BackupAge
 from monitoring.checks.base import CLUSTER, MIB, Check, Known, Sight, Status, parted, unjudged, unseen
 from monitoring.checks.databases import Condition, faults
 from monitoring.checks.metric_rules import METRIC_CHECKS
+from monitoring.checks.servers import ServerAnswers
 from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, level, worst
 
 SELF_CHECK = "self_check"  # judged by its own checker (selfcheck/), not by a rule
@@ -324,7 +325,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, Canary, Databases, Invariants,
-        BackupAge, *METRIC_CHECKS,
+        BackupAge, ServerAnswers, *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCH: "Watch"}

@@ -41,13 +41,14 @@ expect.set_options(timeout=TIMEOUT_MS)
 class Window:
     """Opens the web server at `address` in a window of `width` x 900, with the theme "light" or "dark"."""
 
-    def __init__(self, browser: Browser, address: str, width: int, theme: str) -> None:
+    def __init__(self, browser: Browser, address: str, width: int, theme: str, scheme: str = "http") -> None:
         self.width, self.theme = width, theme
         self.errors: list[str] = []
         self.foreign: list[str] = []
-        self._origin = f"http://{address}"
+        self._origin = f"{scheme}://{address}"
         self.context = browser.new_context(
             base_url=self._origin,
+            ignore_https_errors=True,
             viewport={"width": width, "height": 900},
             color_scheme="dark" if theme == "dark" else "light",
         )

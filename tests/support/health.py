@@ -62,11 +62,11 @@ class Watch:
         return [at for (text,) in rows if (at := time_of(text)) > after]
 
     def pid_of(self, program: str) -> int:
-        """Returns the pid of the worker or beat, or 0 if it is not running."""
+        """Returns the pid of the worker, beat or a module, or 0 if it is not running."""
         for pid in processes_of(self.home):
             with contextlib.suppress(OSError):
                 words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-                if b"txstore.celery" in words and program.encode() in words and is_alive(pid):
+                if program.encode() in words and is_alive(pid):
                     return pid
         return 0
 

@@ -28,8 +28,7 @@ def login(request: HttpRequest) -> HttpResponse:
     answer = _with_status(request, admin.site.login(request))
     if request.method == "POST" and answer.status_code == 302:
         cookie = browser_cookie(request.user.get_username())
-        where = {"path": reverse("admin:index"), "secure": request.is_secure(), "httponly": True, "samesite": "Lax"}
-        answer.set_cookie(COOKIE, cookie, COOKIE_S, **where)
+        answer.set_cookie(COOKIE, cookie, COOKIE_S, path=reverse("admin:index"), httponly=True, samesite="Lax")
     return answer
 
 

@@ -6,6 +6,7 @@ ImproperlyConfigured before anything is opened. Messages name the variable, but 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from urllib.parse import urlsplit
 
 from django.core.exceptions import ImproperlyConfigured, ValidationError
 from django.core.validators import validate_email
+from django.http.request import split_domain_port
 from environ import Env
 
 from txstore.config.home import Home
@@ -25,6 +27,7 @@ CONNECT_S = 5
 SQLITE_PATIENCE_S = 20
 POOL_SIZE_MAX = 16
 SQL_PORT = 5433
+MAX_SUBJECT_LENGTH = 80  # of a health check
 
 
 def database(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
@@ -139,6 +142,28 @@ def public_url(environment: Mapping[str, str]) -> str:
     """Returns the address that links in notifications begin with."""
     local = f"http://127.0.0.1:{environment.get('TXSTORE_WEB_PORT') or 8000}"
     return _http_url("TXSTORE_PUBLIC_URL", environment.get("TXSTORE_PUBLIC_URL") or "").rstrip("/") or local
+
+
+def origins(environment: Mapping[str, str]) -> dict[str, list[str]]:
+    """Returns Django's settings for the hosts and origins that it accepts. `up` and its checks ask at 127.0.0.1."""
+    public = urlsplit(public_url(environment).lower())
+    hosts = environment.get("TXSTORE_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]").split(",")
+    origin = f"{public.scheme}://{public.netloc.removesuffix(':443' if public.scheme == 'https' else ':80')}"
+    return {
+        "ALLOWED_HOSTS": list(dict.fromkeys([*hosts, "127.0.0.1", split_domain_port(public.netloc)[0]])),
+        "CSRF_TRUSTED_ORIGINS": [origin] if environment.get("TXSTORE_PUBLIC_URL") else [],
+    }
+
+
+def servers(environment: Mapping[str, str]) -> list[str]:
+    """Returns the addresses of the web servers and SQL servers that the worker checks."""
+    urls = [each.rstrip("/") for each in (environment.get("TXSTORE_SERVERS") or "").replace(",", " ").split()]
+    for url in urls:
+        if not re.fullmatch(r"(https?|postgres(ql)?)://([\w.-]+|\[[0-9a-f:]+\])(:\d{1,5})?", url, re.ASCII):
+            raise ImproperlyConfigured("TXSTORE_SERVERS must have the form http://HOST:PORT,postgresql://HOST:PORT.")
+        if len(url) > MAX_SUBJECT_LENGTH:
+            raise ImproperlyConfigured(f"An address in TXSTORE_SERVERS has over {MAX_SUBJECT_LENGTH} characters.")
+    return list(dict.fromkeys(urls))
 
 
 def mail(environment: Mapping[str, str]) -> dict[str, Any]:

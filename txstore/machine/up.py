@@ -227,6 +227,7 @@ def environment_for(home: Home, options: Options, inherited: Mapping[str, str]) 
     """Returns the programs' environment: the caller's, plus this home and its port, with absolute paths."""
     files = {*(f"{name}_FILE" for name in secret_files.NAMES), *CERTIFICATE_FILES} & inherited.keys()
     return {
+        "TXSTORE_SERVERS": f"http://127.0.0.1:{options.web_port},postgresql://127.0.0.1:{options.sql_port}",
         **inherited,
         **{name: os.path.abspath(inherited[name]) for name in files if inherited[name]},
         **module_search(inherited),

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from csp.middleware import CSPMiddleware
+from django.conf import settings
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
 from django.contrib.auth.middleware import AuthenticationMiddleware
 from django.contrib.messages.middleware import MessageMiddleware
@@ -38,10 +39,13 @@ class ForBrowsers:
 
 
 class Policies(ForBrowsers, CSPMiddleware):
-    """Sets the headers that txstore/config/headers.py defines."""
+    """Sets the headers that txstore/config/headers.py defines. Behind TLS, it makes all cookies Secure."""
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         response.headers["Permissions-Policy"] = UNUSED
+        if request.is_secure() or settings.PUBLIC_URL.startswith("https:"):
+            for cookie in response.cookies.values():
+                cookie["secure"] = True
         return super().process_response(request, response)
 
 

@@ -50,6 +50,21 @@ def watch(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         refuse_bad_logs(home)
 
 
+@pytest.mark.parametrize(("module", "scheme"), [("txstore.pgwire", "postgresql"), long("txstore.web", "http")])
+def test_a_server_that_hangs_is_reported(watch, module, scheme):
+    (check,) = [each for each in watch.door.ask("GET", PATH).body["checks"] if each["check"] == "server_answers"]
+    (server,) = [each["subject"] for each in check["subjects"] if each["subject"].startswith(scheme)]
+    watch.set_interval("server_answers", 3)
+    pid, stopped_at = watch.pid_of(module), now()
+    eventually(lambda: stopped_without_a_lock(pid, watch.home))
+    try:
+        eventually(lambda: ("ok", "fail") in watch.told(server, stopped_at, "server_answers"))
+        assert scheme == "http" or f"{server} has not answered" in watch.admin.get("/admin/cluster/")
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    eventually(lambda: watch.state() == "ok")
+
+
 def test_a_killed_node_is_shown_and_its_return_too(watch):
     watch.receiver.about = {"check": "node_answers", "subject": "n2"}  # an earlier test's flips may still arrive
     watch.receiver.statuses = [503]  # the first notification fails and is retried

@@ -1,0 +1,78 @@
+"""Logs in to each server of TXSTORE_SERVERS and runs a query, for the health check `server_answers`.
+
+The probes are an ordinary user who may read, so the servers have no special way in. Its password and its token follow
+from the cluster secret, which allows more than that, and change with it.
+
+*Invariant*: a server that hangs can hold each step of a probe only for TIMEOUT_S.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import psycopg
+from django.conf import settings
+from django.contrib.auth.hashers import make_password
+from django.contrib.auth.models import Group, User
+from django.db import transaction
+from django.utils.crypto import salted_hmac
+from knox.crypto import hash_token
+from knox.models import AuthToken
+from knox.settings import CONSTANTS
+
+from monitoring.brief_http import post_json, shut_down_after
+from monitoring.checks.servers import Probe
+
+USER = "txstore-health-check"
+QUERY = "SELECT id FROM txstore_tables WHERE name = ''"
+TIMEOUT_S = 5
+
+
+def probe_servers() -> list[Probe]:
+    """Asks all servers at the same time. A failure is a result, too."""
+    if not settings.SERVERS:
+        return []
+    with ThreadPoolExecutor(len(settings.SERVERS)) as threads:
+        return list(threads.map(partial(_probe, secret=_credential()), settings.SERVERS))
+
+
+def _credential() -> str:
+    """Returns the text that is both the password and the token of USER, and creates these if they are missing."""
+    secret: str = salted_hmac(__name__, settings.HOME.cluster_secret(), algorithm="sha256").hexdigest()
+    digest = hash_token(secret)
+    if not AuthToken.objects.filter(digest=digest).exists():
+        password = make_password(secret)  # this is slow, so it comes before the locks
+        with transaction.atomic():
+            user, _ = User.objects.update_or_create(username=USER, defaults={"password": password})
+            user.groups.set(Group.objects.filter(name="readers"))
+            user.auth_token_set.all().delete()
+            AuthToken(digest=digest, token_key=secret[: CONSTANTS.TOKEN_KEY_LENGTH], user=user).save()
+    return secret
+
+
+def _probe(server: str, secret: str) -> Probe:
+    began, failure = time.monotonic(), ""
+    try:
+        (_ask_rest if server.startswith("http") else _ask_sql)(server, secret)
+    except (OSError, psycopg.Error) as error:
+        is_late = time.monotonic() - began >= TIMEOUT_S
+        failure = f"no answer within {TIMEOUT_S} s" if is_late else str(error).partition("\n")[0]
+    return Probe(server, round((time.monotonic() - began) * 1000), failure)
+
+
+def _ask_rest(server: str, token: str) -> None:
+    body = json.dumps({"statements": [{"sql": QUERY}]}).encode()
+    post_json(f"{server}/api/v1/transactions", body, TIMEOUT_S, {"Authorization": f"Bearer {token}"})
+
+
+def _ask_sql(server: str, password: str) -> None:
+    connection = psycopg.connect(
+        server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True
+    )
+    with connection, socket.socket(fileno=os.dup(connection.fileno())) as own, shut_down_after(TIMEOUT_S, own):
+        connection.execute(QUERY)
