@@ -78,6 +78,9 @@ class Statement(msgspec.Struct, array_like=True):
     With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `of_program` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
     repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
+    The gateway sets it for an INSERT with a long key.
+
+    If it `is_restore`, its rows were stored before, so PostgreSQL does not judge them. That needs the cluster secret.
 
     If it `gets_time`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
 
@@ -98,6 +101,7 @@ class Statement(msgspec.Struct, array_like=True):
     is_qualified: bool = False
     gets_time: bool = False
     times: TimeSettings = DEFAULT_TIMES
+    is_restore: bool = False
 
 
 class Request(msgspec.Struct, array_like=True):

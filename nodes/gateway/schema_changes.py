@@ -211,5 +211,5 @@ async def _define(commit: Commit, deadline: int, steps: Steps) -> None:
 def _is_same(one: Pass, other: Pass) -> bool:
     """Writers maintain an index that is being filled, so only the other passes depend on the table's version."""
     is_same_table = one.source.id == other.source.id and (one.is_online or one.source.version == other.source.version)
-    is_same_work = (one.copies, len(one.checks)) == (other.copies, len(other.checks))
+    is_same_work = (one.is_online, one.copies, len(one.checks)) == (other.is_online, other.copies, len(other.checks))
     return is_same_table and is_same_work and [each.id for each in one.indexes] == [each.id for each in other.indexes]

@@ -28,7 +28,7 @@ from nodes.helpers.tasks import MergeRows, decode_rows, results_too_large
 from nodes.mirror.work import PlanStatements
 from nodes.reports.statistics import Statistics
 from nodes.requests import Results, Statement
-from nodes.sql.binding import Binder
+from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.patience import HERE, TakesLong
 from nodes.sql.plan import Plan
@@ -93,6 +93,10 @@ class Statements:
                 found.unpack()
                 for number, plan in found.plans.items():
                     self.plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
+            if found.error is not None and LONG_KEY in found.error.detail:
+                sql = statements[found.error.statement].sql
+                statements = [replace(each, in_pages=True) if each.sql == sql else each for each in statements]
+                continue
             is_unchecked = (
                 found.may_be_stale if found.error is not None else any(each.catalog >= 0 for each in found.bounds)
             )

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
-from nodes.mirror.connection import Result
+from nodes.mirror.connection import Result, string
 from nodes.mirror.filling import setting_times
 from nodes.mirror.mirror import Mirror
 from nodes.requests import DEFAULT_TIMES, Column
@@ -16,9 +16,9 @@ from nodes.sql.fast.expressions import Untranslatable
 from nodes.sql.fast.statements import KINDS, RELATION, plan_fast
 from nodes.sql.gather.planner import Planner, lean, uses_index
 from nodes.sql.normalize import normalized
-from nodes.sql.plan import Gathered, Plan, Search
+from nodes.sql.plan import Gathered, Insert, Plan, Search
 from nodes.sql.prepare import Key
-from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, TYPE, ForeignKey, Index, TableDef
+from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, TABLE, TYPE, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.types import is_built_in
 
@@ -53,13 +53,18 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
         plan, query = _describe(mirror, given.sql)
     plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not _TODAY.search(sql)
     table = _plan_fast(mirror, plan, query)
-    if (in_pages and plan.kind in ("update", "delete")) or _shows_stored_offsets(plan) or _is_styled(mirror, plan):
+    if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(mirror, plan):
         plan.fast = None
     if plan.fast is None or (in_pages and not plan.changed) or _may_use_index(mirror, plan, table):
         _plan_gathered(mirror, plan, given.sql, loaded, in_pages and not given.is_explained)
     if given.is_explained:
         plan.is_explained, plan.changed = True, []
     return plan
+
+
+def _may_be_too_large(plan: Plan) -> bool:
+    """Returns whether the fast path may give up on a write, because it has too many rows or a long key."""
+    return bool(plan.fast.table.unbounded_key) if isinstance(plan.fast, Insert) else plan.kind in ("update", "delete")
 
 
 def _shows_stored_offsets(plan: Plan) -> bool:
@@ -125,10 +130,24 @@ def _plan_fast(mirror: Mirror, plan: Plan, query: Node) -> TableDef | None:
     if table is None or not changes or table.id != CATALOG_TABLE:
         with suppress(Untranslatable):
             plan.fast = plan_fast(query, table, mirror.entries, mirror, len(plan.parameters))
+    if plan.fast is not None and table is not None and _index_may_refuse(mirror, plan, table, query):
+        plan.fast = None
     if plan.fast is not None and table is not None:
         plan.fast.table = lean(table)
         plan.entries, plan.changed = [(table.name, table.id, table.version)], [table.name] if changes else []
     return table
+
+
+def _index_may_refuse(mirror: Mirror, plan: Plan, table: TableDef, query: Node) -> bool:
+    """The shards keep nothing for INCLUDE or for an index such as GIN, but PostgreSQL may refuse their values."""
+    has_only_key = all(
+        each.word == table.key_name and "INCLUDE" not in each.script for each in mirror.entries.parts(table)
+    )
+    if plan.kind not in ("insert", "update") or has_only_key:
+        return False
+    numbers = [int(each["resno"]) for each in query["targetList"] or ()]
+    changed = f"ARRAY{numbers}::int2[]" if plan.kind == "update" else "NULL"
+    return mirror.connection.rows(f"SELECT txstore_may_refuse({string(table.sql_name)}, {changed})") == [["t"]]
 
 
 def _may_use_index(mirror: Mirror, plan: Plan, table: TableDef | None) -> bool:
@@ -138,14 +157,31 @@ def _may_use_index(mirror: Mirror, plan: Plan, table: TableDef | None) -> bool:
     return fast.route.depth < len(table.primary_key) and not fast.skips_locked
 
 
-def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
+def _generic_plan(mirror: Mirror, sql: str, loaded: list[TableDef]) -> Node:
+    """If the target of ON CONFLICT has parameters, only their values tell which index it means. That does not change
+    which rows are gathered, so a made-up index serves for the plan."""
+    try:
+        return _explain(mirror, sql)
+    except BadRequest as error:
+        if error.info.sqlstate != "42P10" or (other := text.with_conflict_target(sql, "((0))")) == sql:
+            raise
+    indexes = [f"CREATE UNIQUE INDEX ON {each.sql_name} ((0)); " for each in loaded if each.kind == TABLE]
+    return _explain(mirror, other, "".join(indexes))
+
+
+def _explain(mirror: Mirror, sql: str, ddl: str = "") -> Node:
     connection = mirror.connection
-    connection.send(_PRINTING.format(setting_times(mirror.times), _PLAIN_PLAN, "plan"))
+    connection.send(_PRINTING.format(ddl + setting_times(mirror.times), _PLAIN_PLAN, "plan"))
     try:
         connection.run(_EXPLAIN + sql)
-        statement = tree.parse(connection.trees[-1])
+        statement: Node = tree.parse(connection.trees[-1])
     finally:
-        mirror.roll_back({})
+        mirror.roll_back(None if ddl else {})
+    return statement
+
+
+def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
+    statement = _generic_plan(mirror, sql, loaded)
     planner = Planner(Gathered(sql, plan.parameters, times=plan.times), mirror.entries, mirror.entry_of, mirror)
     planner.read(statement, loaded, in_pages)
     gathered = planner.plan

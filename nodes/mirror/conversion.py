@@ -19,7 +19,7 @@ from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Changed
 from nodes.sql.gather.reads import Asker
 from nodes.sql.gather.rows import Packed, Row
-from nodes.sql.schema import IMMEDIATE, Index, TableDef
+from nodes.sql.schema import DOMAIN, IMMEDIATE, TYPE, Index, TableDef
 
 
 class Convert(msgspec.Struct, array_like=True, tag="convert"):
@@ -48,18 +48,19 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         if current is None or (current.id, current.version) != (source.id, source.version):
             return Evaluated(is_stale=True)
         stored = rows.unpack(source, self.packed)
+        mirror.load(named := filling.named_in(mirror.entries, source, stored))
         try:
             self._fill_and_change(mirror, stored)
             (result,) = mirror.connection.run(filling.selection(over.target, over.indexes))
             taken = counters(mirror, over.sequences) if over.sequences else []
             self._refuse_older_sequences(mirror)
             if self.rivals:
-                script, data = filling.filling(over.target, rows.unpack(over.target, self.rivals))
-                mirror.connection.run(f"CALL txstore_disarm(); SET CONSTRAINTS ALL IMMEDIATE; {script}", [data])
+                self._fill_rivals(mirror)
         finally:
             mirror.roll_back({source.sql_name: len(stored)})
             mirror.roll_back()
         found = filling.found_in(result, over.target, over.indexes, set())
+        filling.refuse_new_names(mirror.entries, over.target, [each.row for each in found], named)
         if over.target.has_hidden_key and over.copies:
             filling.number(over.target, found, [], self.seed)
         elif over.target.has_hidden_key and over.indexes:
@@ -69,20 +70,38 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
     def _fill_and_change(self, mirror: Mirror, stored: list[Row]) -> None:
         over, connection = self.over, mirror.connection
         load_concerned(mirror, words_of(self.request))
-        script, data = filling.filling(over.source, stored) if over.names is None else ("", b"")
-        clock = filling.clock(self.request.now_us)
-        connection.run(f"BEGIN; DISCARD SEQUENCES; CALL txstore_distrust(); {script}; {clock}", [data])
+        connection.run(f"BEGIN; DISCARD SEQUENCES; CALL txstore_distrust(); {filling.clock(self.request.now_us)}")
+        older_rules = self._older_rules(mirror)
+        if over.names is None:
+            script, data = filling.filling(over.source, stored)
+            connection.run(f"{filling.suspending([over.source])}; {script}; {filling.resuming()}", [data])
         for number, sql in enumerate(self.request.statements):
             run_ddl(mirror, number, sql, self.request.times)
-        connection.run("CALL txstore_validate()")
+        times = filling.setting_times(self.request.times)  # for new CHECKs, and the defaults of new columns
+        connection.run(f"{times}; CALL txstore_validate()")
         if over.names is not None:
             settings = [f"SELECT {setting(*each)}" for each in zip(over.sequences, self.counters, strict=True)]
             table = over.source if over.copies else over.target
             added = [column.older_value for column in table.columns[len(over.source.columns) :]]
             script, data = filling.filling(table, [row + added for row in stored], over.target.sql_name, over.names)
-            times = filling.setting_times(self.request.times) if over.copies else ""  # for the defaults of new columns
-            connection.run("; ".join(["CALL txstore_disarm()", *settings, times, script]), [data])
-        filling.reset_times(connection, self.request.times, [over.target])
+            suspending = f"CALL txstore_suspend('{older_rules}')"
+            connection.run("; ".join(["CALL txstore_disarm()", suspending, *settings, script]), [data])
+        filling.reset_times(connection, self.request.times)
+
+    def _older_rules(self, mirror: Mirror) -> str:
+        """Returns the rules that the rows have passed before. A domain that the change names may be new to them."""
+        named = [each for each in mirror.entries.mentioned(words_of(self.request)) if each.kind in (TYPE, DOMAIN)]
+        spared = [each for each in mirror.with_needs(named) if each.kind == DOMAIN]
+        return mirror.connection.rows(f"SELECT {filling.rules([self.over.source], spared)}")[0][0]
+
+    def _fill_rivals(self, mirror: Mirror) -> None:
+        """Only the unique indexes judge these rows."""
+        target = self.over.target
+        script, data = filling.filling(target, rows.unpack(target, self.rivals))
+        others = f"SELECT unnest({filling.rules([target])}) EXCEPT SELECT indexrelid FROM pg_index WHERE indisunique"
+        ((ids,),) = mirror.connection.rows(f"SELECT ARRAY({others})")
+        prelude = f"CALL txstore_disarm(); CALL txstore_suspend('{ids}'); SET CONSTRAINTS ALL IMMEDIATE"
+        mirror.connection.run(f"{prelude}; {script}", [data])
 
     def _refuse_older_sequences(self, mirror: Mirror) -> None:
         """The mirror does not know which values an existing sequence has given out."""

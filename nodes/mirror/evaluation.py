@@ -15,7 +15,7 @@ import xxhash
 
 from nodes.core.engine import Evaluator
 from nodes.core.txn.evaluated import MAX_BYTES
-from nodes.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge
+from nodes.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
 from nodes.json_values import large_as_text
 from nodes.limits import MAX_ROW_BYTES
 from nodes.mirror import filling
@@ -160,7 +160,7 @@ class _Evaluation:
         found = self._result(returned, count)
         found.locked = self._locked(free)
         if self._written:
-            filling.reset_times(connection, self._plan.times, [each.table for each in self._written])
+            filling.reset_times(connection, self._plan.times)
             changed = self._changes(before)
             found.concerned = changes.concerned(work.asker, self._plan, changed)
             found.checks = changes.checks(work.asker, self._plan, changed)
@@ -190,11 +190,25 @@ class _Evaluation:
         return found
 
     def _fill(self) -> list[Result]:
-        """Returns the rows of the tables that may be written."""
+        """Returns the rows of the tables that may be written. Suspending their rules takes milliseconds, so it waits
+        until one of them has refused a stored row."""
+        if not self._work.call.is_restore:
+            with suppress(BadRequest, ConstraintViolation, NotSupported, TooLarge):
+                return self._try_to_fill(suspends=False)
+        self._mirror.roll_back()
+        for stored, own in zip(self._plan.tables, self._rows, strict=True):
+            self._mirror.load(filling.named_in(self._mirror.entries, stored.table, own))
+        return self._try_to_fill(suspends=True)
+
+    def _try_to_fill(self, suspends: bool) -> list[Result]:
         plan, work = self._plan, self._work
         fills = [filling.filling(each.table, own) for each, own in zip(plan.tables, self._rows, strict=True) if own]
-        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED", *(statement for statement, _ in fills)]
+        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED"]
+        script += [filling.suspending(each.table for each in plan.tables)] if suspends else []
+        script += [statement for statement, _ in fills]
         script += [filling.selection(each.table, each.indexes) for each in self._written]
+        if suspends and not work.call.is_restore:
+            script.append(filling.resuming([plan.tables[at].table for at in plan.written], plan.resolves_conflicts))
         calls = [f"setseed({xxhash.xxh3_64_intdigest(work.seed) / 2**64})"]
         calls += [setting(sequence, value) for (sequence, _), value in zip(plan.sequences, work.counters, strict=True)]
         script += [filling.clock(work.call.values[-1]), *(f"SELECT {call}" for call in calls)]
@@ -246,6 +260,9 @@ class _Evaluation:
         removed = filling.found_in(before, table, stored.indexes, filling.places_in(after))
         added = filling.found_in(after, table, stored.indexes, filling.places_in(before))
         self._added += len(added)
+        if not self._work.call.is_restore:
+            entries, new = self._mirror.entries, [each.row for each in added]
+            filling.refuse_new_names(entries, table, new, filling.named_in(entries, table, gathered))
         if table.has_hidden_key:
             filling.identify(table, removed, gathered)
             filling.number(table, added, [each.row[table.primary_key[0]] for each in removed], self._work.seed)

@@ -1,28 +1,27 @@
-"""Moves rows into the mirror's tables, and reads them back together with their index entries."""
+"""Moves rows into the mirror's tables, and reads them back together with their index entries.
+
+*Invariant*: filling never judges a stored row. It may have aged, passed its CHECK in another time zone, or be too long
+for an index that did not see it. COPY always applies these rules, so they are suspended where that matters.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from nodes.errors import ConstraintViolation
+from nodes.errors import NotSupported
 from nodes.mirror.connection import Connection, Result, string
-from nodes.mirror.mirror import FIRST_USER_ID
 from nodes.requests import DEFAULT_TIMES, TimeSettings, Value
 from nodes.sql import types
+from nodes.sql.catalog import Entries
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.schema import BYTEA, TableDef, quote
+from nodes.sql.text import mentioned
 from nodes.sql.values import moments
 from nodes.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
-
-# A cast to a user's own type checks the constraints of its domains.
-_CHECKS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
-    WHERE conrelid = {{0}}::regclass AND contype = 'c' AND conenforced
-    UNION ALL SELECT attname, format('num_nulls(%I::text::%s) >= 0', attname, atttypid::regtype) FROM pg_attribute
-    WHERE attrelid = {{0}}::regclass AND atttypid >= {FIRST_USER_ID}"""
 
 
 class Found(NamedTuple):
@@ -53,18 +52,30 @@ def setting_times(times: TimeSettings) -> str:
     return "; ".join([f"SET LOCAL {name} = {string(value)}" for name, value in values.items() if value])
 
 
-def reset_times(connection: Connection, times: TimeSettings, tables: Iterable[TableDef] = ()) -> None:
-    """Undoes `setting_times`. Rows are always filled in under the default settings, so the rows of `tables` must pass
-    their checks there."""
-    if times == DEFAULT_TIMES:
-        return
-    connection.run(setting_times(TimeSettings("UTC", "ISO, MDY", "postgres")))
-    for table in tables:
-        for name, condition in connection.rows(_CHECKS.format(string(table.sql_name))):
-            if connection.rows(f"SET LOCAL txstore.now = ''; SELECT 1 FROM {table.sql_name} WHERE NOT ({condition})"):
-                words = f'a row of relation "{table.name}" violates check constraint "{name}" in the time zone UTC'
-                advice = "name the zone in the constraint, and do not rely on DateStyle or IntervalStyle"
-                raise ConstraintViolation(f"{words}: {advice}", sqlstate="23514")
+def reset_times(connection: Connection, times: TimeSettings) -> None:
+    """Undoes `setting_times`, because rows are stored under the default settings."""
+    if times != DEFAULT_TIMES:
+        connection.run(setting_times(TimeSettings("UTC", "ISO, MDY", "postgres")))
+
+
+def rules(tables: Iterable[TableDef], spared: Iterable[TableDef] = ()) -> str:
+    """Returns an expression for the ids of the tables' CHECKs and indexes, and of the constraints of all domains but
+    the `spared` ones."""
+    return f"txstore_rules({_array(tables)}::regclass[], {_array(spared)}::regtype[])"
+
+
+def suspending(tables: Iterable[TableDef]) -> str:
+    """Returns the statement after which the tables take any stored row."""
+    return f"CALL txstore_suspend({rules(tables)})"
+
+
+def resuming(written: Iterable[TableDef] = (), resolves_conflicts: bool = False) -> str:
+    """Returns the statement after which new rows of the `written` tables are judged again."""
+    return f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts})"
+
+
+def _array(entries: Iterable[TableDef]) -> str:
+    return f"ARRAY[{', '.join([string(each.sql_name) for each in entries])}]"
 
 
 def filling(
@@ -81,6 +92,19 @@ def filling(
     return f"COPY {sql_name}{listed} FROM STDIN" + (
         f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
     ), data.encode()
+
+
+def named_in(entries: Entries, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
+    """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
+    places = [at for at in table.visible if table.columns[at].type.startswith(("REGCLASS", "REGTYPE", "REGNAMESPACE"))]
+    return entries.mentioned({word for at in places for row in rows for word in mentioned(row[at] or "")})
+
+
+def refuse_new_names(entries: Entries, table: TableDef, rows: Sequence[Row], known: list[TableDef]) -> None:
+    """Raises NotSupported for a row that would become unreadable if an object were dropped or renamed."""
+    for entry in named_in(entries, table, rows):
+        if entry not in known:
+            raise NotSupported(f'storing an object identifier such as regclass for "{entry.word}": store it as text')
 
 
 def _printed(type: str, values: list[Value]) -> list[str]:

@@ -236,6 +236,11 @@ class Mirror:
     def is_enum(self, id: str) -> bool:
         return self._name("SELECT typtype FROM pg_type WHERE oid = ", id) == "e"
 
+    def field_types(self, type: str) -> list[str]:
+        """Returns our names of the types of a composite type's fields, or [] for another type."""
+        fields = f"pg_attribute JOIN pg_type ON typrelid = attrelid WHERE pg_type.oid = {string(type)}::regtype"
+        return [self.type(id) for (id,) in self.connection.rows(f"SELECT atttypid FROM {fields} ORDER BY attnum")]
+
     def _name(self, query: str, id: str) -> str:
         if (query, id) not in self._names or (query is _TYPE and int(id) >= FIRST_USER_ID):
             self._names[query, id] = self.connection.rows(f"{query}{int(id)}")[0][0]

@@ -90,6 +90,85 @@ CREATE PROCEDURE pg_catalog.txstore_validate() LANGUAGE plpgsql AS $$ DECLARE ea
     LOOP EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', each.conrelid, each.conname); END LOOP;
 END $$;
 
+-- Returns the ids of all that may refuse a stored row of these tables: their CHECKs and indexes, and the constraints of
+-- all domains but the `spared` ones.
+CREATE FUNCTION pg_catalog.txstore_rules(tables regclass[], spared regtype[]) RETURNS oid[] STABLE LANGUAGE sql
+    RETURN ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY(tables)
+        UNION ALL SELECT oid FROM pg_constraint WHERE conrelid = ANY(tables) AND contype = 'c'
+        UNION ALL SELECT oid FROM pg_constraint WHERE conrelid = 0 AND oid >= 16384 AND contypid <> ALL(spared));
+
+-- Suspends such rules until `txstore_resume` or the rollback. A domain ignores `conenforced`, but skips a constraint of
+-- an unknown kind. An update of pg_class makes the session read a table's definition again.
+CREATE PROCEDURE pg_catalog.txstore_suspend(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_constraint SET conenforced = false,
+        contype = CASE WHEN conrelid = 0 AND contype = 'c' THEN '-' ELSE contype END WHERE oid = ANY(ids);
+    UPDATE pg_type SET typnotnull = false WHERE oid IN (SELECT contypid FROM pg_constraint WHERE oid = ANY(ids));
+    UPDATE pg_index SET indislive = false, indisready = false, indisvalid = false WHERE indexrelid = ANY(ids);
+    UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT conrelid FROM pg_constraint WHERE oid = ANY(ids)
+        UNION ALL SELECT indrelid FROM pg_index WHERE indexrelid = ANY(ids));
+END $$;
+
+CREATE PROCEDURE pg_catalog.txstore_resume_constraints() SECURITY DEFINER LANGUAGE sql
+    SET search_path = pg_catalog, pg_temp AS $$
+    WITH resumed AS (UPDATE pg_constraint SET conenforced = true, contype = replace(contype::text, '-', 'c')
+            WHERE NOT conenforced RETURNING conrelid, contypid, contype),
+        types AS (UPDATE pg_type SET typnotnull = true WHERE oid IN (SELECT contypid FROM resumed WHERE contype = 'n'))
+    UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT conrelid FROM resumed) $$;
+
+-- Makes the suspended rules apply to the rows that are written from now on. An index that cannot hold the present rows
+-- stays suspended, and gets a substitute if its table is to be `written`.
+CREATE PROCEDURE pg_catalog.txstore_resume(written regclass[], resolves_conflicts bool) LANGUAGE plpgsql AS $$
+DECLARE each pg_index; BEGIN
+    FOR each IN SELECT * FROM pg_index WHERE NOT indislive LOOP BEGIN
+        EXECUTE format('REINDEX INDEX %s', each.indexrelid::regclass);
+    EXCEPTION WHEN OTHERS THEN
+        IF each.indrelid = ANY(written) THEN CALL txstore_substitute(each, resolves_conflicts); END IF;
+    END; END LOOP;
+    CALL txstore_resume_constraints();
+END $$;
+
+-- Returns the columns that an index depends on. In its trees, the number 0 stands for the whole row.
+CREATE FUNCTION pg_catalog.txstore_indexed(index pg_index) RETURNS SETOF int2 STABLE LANGUAGE sql AS $$
+    SELECT attnum FROM pg_attribute WHERE attrelid = index.indrelid AND attnum > 0 AND NOT attisdropped
+        AND (attnum = ANY(index.indkey)
+            OR concat(index.indexprs, index.indpred) ~ (':varattno (0|' || attnum || ') ')) $$;
+
+CREATE FUNCTION pg_catalog.txstore_fingerprint(fields record) RETURNS text IMMUTABLE LANGUAGE plpgsql
+    SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS
+    $$ BEGIN RETURN md5(fields::text); END $$;
+
+-- Creates an index like the suspended one, which leaves out the values that are present, and so judges only new ones.
+-- A second one keeps the keys unique. If these are too long themselves, the engine does that, but ON CONFLICT fails.
+CREATE PROCEDURE pg_catalog.txstore_substitute(index pg_index, resolves_conflicts bool) LANGUAGE plpgsql AS $$
+DECLARE script text := pg_get_indexdef(index.indexrelid); condition text := pg_get_expr(index.indpred, index.indrelid);
+    present jsonb; fingerprint text := (
+        SELECT format('txstore_fingerprint(ROW(%s))', string_agg(quote_ident(attname), ', '))
+        FROM pg_attribute WHERE attrelid = index.indrelid AND attnum IN (SELECT txstore_indexed(index))); BEGIN
+    EXECUTE format('SELECT jsonb_object_agg(%s, true) FROM %s', fingerprint, index.indrelid::regclass) INTO present;
+    EXECUTE format('ALTER INDEX %s RENAME TO txstore_%s', index.indexrelid::regclass, index.indexrelid);
+    script := left(script, length(script) - coalesce(length(' WHERE ' || condition), 0));
+    EXECUTE format('%s WHERE CASE WHEN NOT %L::jsonb ? %s THEN %s END',
+        regexp_replace(script, '^CREATE UNIQUE', 'CREATE'), present, fingerprint, coalesce(condition, 'true'));
+    IF index.indisunique AND index.indimmediate THEN BEGIN
+        EXECUTE format('CREATE UNIQUE INDEX ON %s (%s) NULLS %s DISTINCT %s', index.indrelid::regclass, (
+            SELECT string_agg(pg_get_indexdef(index.indexrelid, n, false), ', ')
+            FROM generate_series(1, index.indnkeyatts) AS n),
+            CASE WHEN index.indnullsnotdistinct THEN 'NOT' END, 'WHERE ' || condition);
+    EXCEPTION WHEN program_limit_exceeded THEN
+        IF resolves_conflicts THEN RAISE; END IF;
+    END; END IF;
+END $$;
+
+-- Returns whether an index may refuse new values in the `changed` columns, or a new row if that is NULL, because it
+-- computes something or holds values of any length. The length of the primary key itself is left to the caller.
+CREATE FUNCTION pg_catalog.txstore_may_refuse(target regclass, changed int2[]) RETURNS bool STABLE LANGUAGE plpgsql AS
+$$ BEGIN RETURN EXISTS (SELECT FROM pg_index AS i WHERE indrelid = target
+    AND (changed IS NULL OR changed && ARRAY(SELECT txstore_indexed(i)))
+    AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR (NOT indisprimary OR indnatts > indnkeyatts)
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = target AND attnum = ANY(indkey) AND attlen < 0)));
+END $$;
+
 -- Frees the disk space of a table, or of all, if that is worthwhile. They have only rows that were rolled back.
 CREATE PROCEDURE pg_catalog.txstore_shrink(target regclass) LANGUAGE plpgsql AS $$ DECLARE each regclass; BEGIN
     FOR each IN SELECT target WHERE target IS NOT NULL
@@ -148,7 +227,7 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
         'number', attnum, 'name', attname, 'type', pg_basetype(atttypid)::oid::int8, 'not_null', attnotnull,
         'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
         'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,
-        'before', attmissingval::text, 'comment', txstore_comment(
+        'before', array_to_string(attmissingval, ''), 'comment', txstore_comment(
             format('COLUMN %s.%I', attrelid::regclass, attname), col_description(attrelid, attnum)),
         'sql', concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
             CASE WHEN attcollation NOT IN (0, 100) THEN 'COLLATE ' || attcollation::regcollation END,
@@ -164,6 +243,12 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
                 WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum))) ORDER BY attnum), '[]')
     FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
     WHERE attrelid = id AND attnum > 0 AND NOT attisdropped); END $$;
+
+-- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
+CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
+    EXECUTE format('SELECT pg_typeof((SELECT %s FROM %s LIMIT 0))', pg_get_indexdef(id, n, false),
+        (SELECT indrelid::regclass FROM pg_index WHERE indexrelid = id)) INTO type;
+END $$;
 
 -- Returns the ids of the objects that must exist before this one.
 CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
@@ -214,8 +299,8 @@ ELSIF kind = 'index' THEN RETURN (
         'condition', coalesce(pg_get_expr(indpred, indrelid), ''),
         'keys', (SELECT coalesce(json_agg(json_build_object('number', indkey[n - 1],
             'sql', pg_get_indexdef(id, n, false), 'type', pg_basetype(coalesce((SELECT atttypid FROM pg_attribute
-                WHERE attrelid = indrelid AND attnum = indkey[n - 1]), (SELECT atttypid FROM pg_attribute
-                WHERE attrelid = id AND attnum = n)))::oid::int8) ORDER BY n), '[]')
+                WHERE attrelid = indrelid AND attnum = indkey[n - 1]),
+                txstore_key_type(id, n)))::oid::int8) ORDER BY n), '[]')
             FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash')),
         'script', CASE WHEN conname IS NULL THEN pg_get_indexdef(id) ELSE format('ALTER TABLE %s ADD CONSTRAINT %I %s',
             indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END

@@ -25,6 +25,8 @@ from nodes.sql.values.functions import evaluate
 
 MAX_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
 MAX_COMBINED = 100  # the same limit for combinations of several lists, where a short text can name many keys
+MAX_KEY_BYTES = 2_000  # such a key fits in an index of PostgreSQL; a longer one only if it can be compressed
+LONG_KEY = "long_key"  # marks the error after which an INSERT is planned again, for PostgreSQL to run it
 _MAX = (1 << 63) - 1
 
 
@@ -251,6 +253,8 @@ class InsertBinder:
         for sources in insert.rows:
             row = [pool[at] for at in sources]
             path, shard = self._keys.locate(self._key_of(row), shards)
+            if len(path[-1]) > MAX_KEY_BYTES:
+                raise TooLarge("only PostgreSQL can judge a key of this length", detail={LONG_KEY: True})
             locks = self._keys.locks(self._above, path, "IX", "X")
             locks_of.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
             order.append((shard, len(values_of.setdefault(shard, [])) // width))

@@ -39,6 +39,7 @@ class Call(msgspec.Struct, array_like=True):
     values: list[Any]
     entries: list[tuple[str, int, int]]
     page: Page | None = None
+    is_restore: bool = False  # see `Statement`
 
 
 class Bound(msgspec.Struct, array_like=True):

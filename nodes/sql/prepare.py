@@ -128,8 +128,10 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         bound.call.page, bound.fragments = statement.page, {}
     elif statement.page is not None and statement.page.after:
         raise wrong_cursor()
+    if bound.call is not None:
+        bound.call.is_restore = statement.is_restore
     for name in binder.plan.changed:
-        if name.startswith(KEPT) and not statement.of_program:
+        if statement.is_restore or (name.startswith(KEPT) and not statement.of_program):
             bound.kept = name
     for name, _, _ in binder.plan.entries:
         if name in COORDINATION_TABLES and not statement.of_program:

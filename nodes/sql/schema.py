@@ -121,6 +121,7 @@ class ForeignKey(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"
     is_match_full: bool
     acts: bool
     timing: int
+    compared_as: tuple[str, ...] = ()  # the parent's types by `references.spelled_out`; older entries lack them
 
 
 class Counter(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
@@ -174,6 +175,11 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def is_stored_index(self) -> bool:
         """Returns whether this is an index with rows of its own. That of a table's own key has none."""
         return isinstance(self.detail, Index) and bool(self.detail.keys)
+
+    @property
+    def unbounded_key(self) -> list[int]:
+        """Returns the positions of the key's columns whose values may be too long for an index of PostgreSQL."""
+        return [at for at in self.primary_key if self.columns[at].type in (TEXT, VARCHAR, BYTEA)]
 
     @property
     def has_hidden_key(self) -> bool:

@@ -8,6 +8,7 @@ transaction's time.
 from __future__ import annotations
 
 import re
+from itertools import accumulate
 from typing import NamedTuple
 
 from nodes.errors import BadRequest, NotSupported, TooLarge
@@ -89,6 +90,17 @@ def mentioned(sql: str) -> set[str]:
         if '"' in token.word:
             words.update(name(f'"{quoted}"') for quoted, _ in _WORD.findall(token.word) if quoted)
     return words | {word[1:] for word in words if word.startswith("_")}  # `_x` is the array of the type x
+
+
+def with_conflict_target(sql: str, target: str) -> str:
+    """Replaces the parentheses after each ON CONFLICT that parameters follow."""
+    tokens = tokens_of(sql)
+    words = [token.word for token in tokens]
+    for at in reversed(range(2, len(words))):
+        if words[at - 2 : at + 1] == ["on", "conflict", "("] and any(map(_NUMBERED.fullmatch, words[at:])):
+            depths = list(accumulate([(word == "(") - (word == ")") for word in words[at:]]))
+            sql = sql[: tokens[at].start] + target + sql[tokens[at + depths.index(0)].end :]
+    return sql
 
 
 def _creates_from_query(words: list[str]) -> bool:

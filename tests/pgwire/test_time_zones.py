@@ -122,20 +122,20 @@ def test_the_shards_compute_with_the_zone_themselves(server: SqlServer) -> None:
         assert str(second.tzinfo) == "Asia/Tokyo"
 
 
-def test_a_row_must_pass_its_checks_in_utc_too(server: SqlServer) -> None:
-    """Otherwise no session could read it in a join. The first row fails in UTC, and the second one in Tokyo."""
+def test_a_row_passes_its_checks_in_the_zone_of_its_writer(server: SqlServer) -> None:
     with server.connect(options="-c timezone=Asia/Tokyo") as connection:
         connection.execute("CREATE TABLE dated (id int PRIMARY KEY, at timestamptz, day date, CHECK (at::date = day))")
         connection.execute("CREATE DOMAIN late AS timestamptz CHECK (extract(hour FROM VALUE) >= 9)")
         connection.execute("CREATE TABLE lately (id int PRIMARY KEY, at late)")
-        refused = [f"INSERT INTO dated VALUES (1, '2024-01-02 01:00', '2024-01-0{day}')" for day in (2, 1)]
-        refused += ["INSERT INTO lately VALUES (1, '2024-01-02 10:00')"]
-        refused += ["ALTER TABLE dated ADD CHECK (extract(hour FROM at) > 9)"]
-        connection.execute("INSERT INTO dated VALUES (0, '2024-01-02 12:00', '2024-01-02')")
-        connection.execute("INSERT INTO lately VALUES (0, '2024-01-02 20:00')")
-        for sql in refused:
-            with pytest.raises(psycopg.errors.CheckViolation):
-                connection.execute(sql)
+        connection.execute("INSERT INTO dated VALUES (0, '2024-01-02 01:00', '2024-01-02')")
+        connection.execute("INSERT INTO lately VALUES (0, '2024-01-02 10:00')")
+        connection.execute("ALTER TABLE dated ADD CHECK (extract(hour FROM at) = 1)")
+        with pytest.raises(psycopg.errors.CheckViolation):
+            connection.execute("INSERT INTO dated VALUES (1, '2024-01-02 01:00', '2024-01-01')")
+        connection.execute("SET TIME ZONE 'UTC'")
+        with pytest.raises(psycopg.errors.CheckViolation):
+            connection.execute("UPDATE dated SET day = day")
+        assert connection.execute("DELETE FROM dated USING lately").rowcount == 1
 
 
 @pytest.mark.parametrize("zone", ["Mars/Olympus", "../../etc/passwd", "Europe", "99", "", "UTC'; --"])

@@ -232,7 +232,7 @@ def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(
 def test_an_index_does_not_get_the_entries_of_another_one_whose_name_it_takes(store: Store) -> None:
     change = store.begin("CREATE UNIQUE INDEX ON t ((a + 1))", "CREATE UNIQUE INDEX ON t ((b + 1))")
     store.until_passing()
-    assert store.ask("CREATE INDEX t_expr_idx ON t USING brin (a)") == []
+    assert store.ask("ALTER INDEX t_pkey RENAME TO t_expr_idx") == []
     assert isinstance(change(), Reply)
     store.do(*(f"INSERT INTO t VALUES ({20 + n}, {-n}, {n})" for n in range(1, 9)))
 

@@ -75,7 +75,9 @@ def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
 def _load(cluster: Cluster, backup: Path, table: TableFile, progress: Progress) -> None:
     with gzip.open(backup / table.file) as file:
         try:
-            cluster.load(table.table, cast(IO[bytes], file), "jsonl", progress=progress, timeout=TIMEOUT_S)
+            cluster.load(
+                table.table, cast(IO[bytes], file), "jsonl", progress=progress, timeout=TIMEOUT_S, is_restore=True
+            )
         except StoreError as error:
             raise BackupError(f"{table.table} was not loaded: {error}") from error
 

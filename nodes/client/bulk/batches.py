@@ -32,12 +32,16 @@ class Batch(NamedTuple):
     texts: list[str]
     records: list[Record]
     counted: Collection[str] = ()
+    is_restore: bool = False
 
     def statements(self) -> list[Statement]:
         rows = counted = b"[%b]" % b",".join([record.text for record in self.records])
         if len(rows) > 2 * BATCH_BYTES and len(self.texts) > 1:  # a request has no room for a long row twice
             counted = json.encode([{name: row.get(name) for name in self.counted} for row in _decode_rows(rows)])
-        return [Statement(text, [(counted if at else rows).decode()]) for at, text in enumerate(self.texts)]
+        return [
+            Statement(text, [(counted if at else rows).decode()], is_restore=self.is_restore)
+            for at, text in enumerate(self.texts)
+        ]
 
 
 def batches(layout: Layout, records: Iterator[Record], skip: int, most_rows: int) -> Iterator[Batch]:
@@ -93,7 +97,7 @@ async def located(error: StoreError, batch: Batch, txn: Interactive) -> StoreErr
             left = batch.records
             while left:
                 half = left[: (len(left) + 1) // 2]
-                failure = await _tried(Batch(batch.texts[:1], half), txn)
+                failure = await _tried(Batch(batch.texts[:1], half, is_restore=batch.is_restore), txn)
                 if failure is not None and len(half) == 1:
                     detail = {**failure.info.detail, "line": half[0].line}
                     return StoreError.of(replace(failure.info, transaction=error.info.transaction, detail=detail))

@@ -93,12 +93,13 @@ class BulkCalls(ABC):
         progress: Progress | None = None,
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
+        is_restore: bool = False,
     ) -> int:
         """Inserts the rows of a file, or dicts, in batches, and returns their number with the `skip` first ones, which
         it leaves out. `progress` gets that number after each batch. With `batch_rows=0`, all rows commit together.
 
         The `info.detail` of an error has the `line` at fault if there is one. To continue, pass its `committed_rows` as
-        `skip`, and its `key` as `idempotency_key`.
+        `skip`, and its `key` as `idempotency_key`. Only a restore may set `is_restore` (see `Statement`).
         """
         if skip < 0 or batch_rows < 0:
             raise BadRequest("`skip` and `batch_rows` must not be negative; nothing was asked")
@@ -107,7 +108,7 @@ class BulkCalls(ABC):
             try:
                 layout, _ = await self._layout(table, timeout)
                 for batch in batches(layout, records, skip, batch_rows):
-                    await self._commit(batch, key_of(key, committed), timeout)
+                    await self._commit(batch._replace(is_restore=is_restore), key_of(key, committed), timeout)
                     committed += len(batch.records)
                     if progress is not None:
                         progress(committed)

@@ -167,9 +167,11 @@ class Comparison:
         if described.kind == INDEX:
             shape = self._shapes[self.owner(id)]
             is_own_key = described.is_primary and not shape.table.has_hidden_key
-            entry, is_kept = make.index(described, shape, not is_own_key, self.names), shape.table.id != 0
+            is_kept = shape.table.id != 0
+            entry = make.index(described, shape, not is_own_key, self.names, old if is_kept else None)
         elif described.kind == FOREIGN_KEY:
-            entry = make.foreign_key(described, *(self._shapes[str(table)] for table in described.tables))
+            child, parent = (self._shapes[str(table)] for table in described.tables)
+            entry = make.foreign_key(described, child, parent, self.names)
         elif described.kind == SEQUENCE:
             entry, is_kept = make.entry(described, self._counter(described, old)), described.restart is None
         else:

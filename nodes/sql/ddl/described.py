@@ -12,17 +12,19 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.errors import BadRequest, NotSupported
+from nodes.requests import TimeSettings
 from nodes.sql import keys, schema, tree, types
 from nodes.sql.fast.expressions import NOTHING, Names, Scope, Typed, Untranslatable, conjuncts
 from nodes.sql.gather import indexes
 from nodes.sql.schema import BIGINT, BYTEA, IMMEDIATE, TEXT, CheckDef, ColumnDef, ForeignKey, Index, IndexKey, TableDef
-from nodes.sql.values import arrays
+from nodes.sql.values import references
 
 MOST_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
 COUNTER_COLUMNS = (ColumnDef("one", BIGINT, True), ColumnDef("next", BIGINT, True))
 """A sequence has one such row. Entries without rows have the same columns, and never use them."""
 
 _HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
+_UNLESS_NULL = "CASE WHEN num_nulls({}) = 0 THEN 1 END"
 
 _RESERVED = ("_ts", "_end", "true", "false")  # the engine has the first two, and renames the others in a subquery
 
@@ -30,10 +32,11 @@ _RESERVED = ("_ts", "_end", "true", "false")  # the engine has the first two, an
 class TypeNames(Names, Protocol):
     def type(self, id: str) -> str: ...
     def is_enum(self, id: str) -> bool: ...
+    def field_types(self, type: str) -> list[str]: ...
 
 
 class Column(msgspec.Struct):
-    """`tree` is that of the default. `before` is an array that holds the value of rows which are older."""
+    """`tree` is that of the default. `before` is the text of the value in rows which are older."""
 
     number: int
     name: str
@@ -175,7 +178,7 @@ def _column(column: Column, old: ColumnDef | None, others: list[ColumnDef], name
         physical, taken = column.name, {*_RESERVED, *(each.physical.lower() for each in others)}
         while physical.lower() in taken:  # the engine ignores case
             physical += "_"
-        before = None if column.before is None else arrays.parse(column.before, types.parser(type))[0]
+        before = None if column.before is None else types.parser(type)(column.before)
     default = _translated(Scope(names, None, 0), column.tree) if not column.is_generated else None
     is_constant = default is not None and default.constant is not NOTHING
     is_now = default is not None and default.parameter == 0 and type == schema.TIMESTAMPTZ
@@ -194,8 +197,11 @@ def _column(column: Column, old: ColumnDef | None, others: list[ColumnDef], name
 
 
 def _check(shape: Shape, printed: str, names: Names) -> str:
-    found = _translated(shape.scope(names), printed)
-    return "" if found is None else found.sql
+    """The engine knows no session, so it gets no CHECK whose meaning depends on the time zone or the DateStyle."""
+    here, elsewhere = shape.scope(names), shape.scope(names)
+    elsewhere.times = TimeSettings("Asia/Tokyo", "German, DMY")
+    item = _translated(here, printed)
+    return item.sql if item is not None and item == _translated(elsewhere, printed) else ""
 
 
 def _translated(scope: Scope, node: Any) -> Typed | None:
@@ -211,8 +217,9 @@ def _parsed(printed: str | None) -> Any:
 # -- indexes and foreign keys
 
 
-def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames) -> TableDef:
-    """An index has no rows if the table's own key serves as well, or if PostgreSQL's kind of index is not a tree."""
+def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames, kept: TableDef | None) -> TableDef:
+    """An index has no rows if the table's own key serves as well, or if PostgreSQL's kind of index is not a tree. The
+    rows of a `kept` index keep their form."""
     if not is_stored or not described.keys:
         return entry(described, Index(timing=described.timing, is_primary=described.is_primary))
     scope, expressions, condition = shape.scope(names), _parsed(described.tree) or [], _parsed(described.condition_tree)
@@ -225,9 +232,11 @@ def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames)
         for key in described.keys
     ]
     found = [_key(key, item, names) for key, item in zip(described.keys, items, strict=True)]
-    is_exact = _is_exact(described, names)
+    for at, old in enumerate(indexes.detail_of(kept).keys if kept else ()):
+        found[at] = _kept_key(described.keys[at], old, found[at])
+    is_exact = _are_exact(found)
     if not is_exact and described.timing != IMMEDIATE:
-        raise NotSupported("a deferrable constraint over JSONB, INTERVAL, CHAR, arrays or composite types")
+        raise NotSupported("a deferrable constraint over JSONB, INTERVAL, arrays or composite types")
     parts = [_translated(scope, each) for each in conjuncts(condition)]
     detail = Index(
         tuple(found), tuple(columns), described.is_unique, described.nulls_are_equal, is_exact, described.timing,
@@ -244,11 +253,12 @@ def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames)
 
 def admits_duplicates(described: Described, names: TypeNames) -> bool:
     """Returns whether an index is unique, but the engine does not refuse a second entry with the same keys."""
-    return described.is_unique and (described.timing != IMMEDIATE or not _is_exact(described, names))
+    is_exact = _are_exact([_key(key, None, names) for key in described.keys])
+    return described.is_unique and (described.timing != IMMEDIATE or not is_exact)
 
 
-def _is_exact(described: Described, names: TypeNames) -> bool:
-    return not any(_key(key, None, names).expression.startswith(("hash_record", "0 ")) for key in described.keys)
+def _are_exact(found: list[IndexKey]) -> bool:
+    return not any(key.expression.startswith(("hash_record", "0 ")) for key in found)
 
 
 def _key(key: Key, item: Typed | None, names: TypeNames) -> IndexKey:
@@ -259,19 +269,34 @@ def _key(key: Key, item: Typed | None, names: TypeNames) -> IndexKey:
         return IndexKey(
             key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1
         )
-    unless_null = f"CASE WHEN num_nulls({key.sql}) = 0 THEN 1 END"
+    if type == references.CHARACTER or names.is_enum(str(key.type)):  # the cast drops the padding
+        compared = references.compared(item.sql, type, type) if item and key.number else ""  # for foreign keys
+        return IndexKey(f"({key.sql})::text", TEXT, compared)
     if type.removesuffix("[]") in _HASHED or type in ("NUMERIC[]", "REAL[]", "DOUBLE PRECISION[]"):
-        return IndexKey(f"hash_record_extended(ROW({key.sql}), 0) * {unless_null}", BIGINT)
-    if not types.is_built_in(type) and not names.is_enum(str(key.type)):
-        return IndexKey(f"0 * {unless_null}", BIGINT)
+        return _hashed(key)
+    if not types.is_built_in(type):
+        return IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", BIGINT)
     return IndexKey(f"({key.sql})::text", TEXT)
 
 
-def foreign_key(described: Described, child: Shape, parent: Shape) -> TableDef:
+def _kept_key(key: Key, old: IndexKey, new: IndexKey) -> IndexKey:
+    """Older versions have hashed a CHAR, and have taken each expression of a hash index for an integer."""
+    if types.family(old.type) == types.family(new.type):
+        return new
+    return _hashed(key) if old.type == BIGINT else IndexKey(key.sql, old.type)
+
+
+def _hashed(key: Key) -> IndexKey:
+    return IndexKey(f"hash_record_extended(ROW({key.sql}), 0) * {_UNLESS_NULL.format(key.sql)}", BIGINT)
+
+
+def foreign_key(described: Described, child: Shape, parent: Shape, names: TypeNames) -> TableDef:
     columns = tuple([child.places[number] for number in described.numbers])
     parents = tuple([parent.places[number] for number in described.parent_numbers])
     for one, other in zip(columns, parents, strict=True):
         own, theirs = child.table.columns[one].type, parent.table.columns[other].type
-        if types.family(own) != types.family(theirs) or own.removesuffix("[]") in _HASHED or own.endswith("[]"):
-            raise NotSupported(f"a foreign key from {types.word(own)} to {types.word(theirs)}")
-    return entry(described, ForeignKey(columns, parents, described.is_match_full, described.acts, described.timing))
+        if not references.can_compare(own, theirs):
+            raise NotSupported(f"a foreign key from {types.word(own)} to {types.word(theirs)}: give both the same type")
+    compared_as = tuple([references.spelled_out(parent.table.columns[at].type, names.field_types) for at in parents])
+    detail = ForeignKey(columns, parents, described.is_match_full, described.acts, described.timing, compared_as)
+    return entry(described, detail)

@@ -3,6 +3,7 @@
 | what changes | the pass | writers meanwhile |
 |---|---|---|
 | a new index | adds its entries, each page in a transaction of its own | continue, and maintain the index |
+| a new index without entries, such as GIN | checks that it could hold the rows | continue |
 | a new CHECK, NOT NULL or foreign key | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |
 | a new unique index that is deferrable or has hashed keys | also copies the rows, and compares them | wait |
@@ -19,6 +20,7 @@ from nodes.sql import types
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl.comparison import Comparison
 from nodes.sql.ddl.described import Column
+from nodes.sql.fast.statements import may_exceed_page
 from nodes.sql.gather.constraints import NEW_KEY, Check
 from nodes.sql.gather.planner import lean
 from nodes.sql.gather.reads import Asker
@@ -33,7 +35,8 @@ class Pass(msgspec.Struct, array_like=True):
     """Runs over the rows of `source`, which become those of `target`, and fills `indexes` and perhaps a copy.
 
     If `names` is None, PostgreSQL runs the DDL on the rows. Otherwise it runs the DDL first, because it would check new
-    foreign keys against missing rows, or restart new `sequences`; `names` then says where the rows' values go.
+    foreign keys against missing rows, restart new `sequences`, or not notice that rows outgrow its page; `names` then
+    says where the rows' values go.
     """
 
     source: TableDef
@@ -43,10 +46,7 @@ class Pass(msgspec.Struct, array_like=True):
     copies: bool = False
     names: dict[int, str] | None = None
     sequences: list[TableDef] = []
-
-    @property
-    def is_online(self) -> bool:
-        return bool(self.indexes) and not self.copies
+    is_online: bool = False  # writers continue
 
 
 class Passes:
@@ -70,13 +70,16 @@ class Passes:
         sequences = [
             lean(compared.new[at]) for at in compared.of_kind(SEQUENCE) if copies and at not in compared.before
         ]
-        names = self._names(id) if self._new_keys or sequences else None
+        may_overflow = not copies and len(target.columns) > len(source.columns) and may_exceed_page(target)
+        names = self._names(id) if self._new_keys or sequences or may_overflow else None
         if self._converts(id):
             self._refuse_converted_parents(id)
-        found = [Pass(source, target, indexes, names=names)] if indexes and not copies else []
-        if copies or keys or self._is_stricter(id):
+        found = [Pass(source, target, indexes, names=names, is_online=True)] if indexes and not copies else []
+        if copies or keys or may_overflow or self._is_stricter(id):
             checks = [self._check(each, target) for each in keys]
             found.append(Pass(source, target, indexes if copies else [], checks, copies, names, sequences))
+        if not found and not all(map(compared.earlier, compared.of_kind(INDEX, id))):
+            found.append(Pass(source, target, names=names, is_online=True))
         return found
 
     def _converts(self, id: str) -> bool:
@@ -91,7 +94,9 @@ class Passes:
         (old, new), compared = self._compared.columns(id), self._compared
         known = {each.id for each in compared.before[id].checks}
         were_filled = {
-            number for number, each in new.items() if (old[number].not_null if number in old else each.before)
+            number
+            for number, each in new.items()
+            if (old[number].not_null if number in old else each.before is not None)
         }
         is_required = any(each.not_null and number not in were_filled for number, each in new.items())
         return is_required or any(each.id not in known for each in compared.after[id].checks)

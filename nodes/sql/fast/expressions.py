@@ -127,6 +127,7 @@ class Scope:
 
     def __init__(self, names: Names, table: TableDef | None, parameters: int, source: str = "1") -> None:
         self.names = names
+        self.times = names.times
         self.table = table
         self.parameters = parameters
         self.special: Callable[[Node], Typed | None] = lambda node: None
@@ -220,7 +221,7 @@ class Scope:
     def _call(self, name: str, result: str, arguments: list[Node]) -> Typed | None:
         items, type = [_span(each) or self.translate(each) for each in arguments], types.NATIVE.get(int(result), "")
         constants = [item.constant for item in items]
-        template = operators.template(name, [item.type for item in items], constants, type, self.names.times)
+        template = operators.template(name, [item.type for item in items], constants, type, self.times)
         _refuse_folding(items)
         if template == "{0}":
             return replace(items[0], type=type)

@@ -6,17 +6,19 @@ its own rows: no index, foreign key, generated column or constraint that only Po
 
 from __future__ import annotations
 
+from nodes.sql import types
 from nodes.sql.catalog import Entries
 from nodes.sql.fast.expressions import Names, Scope, Typed, Untranslatable, constant, texts
 from nodes.sql.fast.routes import Pool, route, where
 from nodes.sql.fast.select import plan_select
 from nodes.sql.plan import Insert, Search, Texts
-from nodes.sql.schema import TABLE, TIMESTAMPTZ, ForeignKey, Index, TableDef
+from nodes.sql.schema import BOOLEAN, DOMAIN, TABLE, TIMESTAMPTZ, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
 
 KINDS = {"1": "select", "2": "update", "3": "insert", "4": "delete", "5": "merge"}  # PostgreSQL's CmdType
 RELATION, VALUES, GROUP = "0", "5", "9"  # PostgreSQL's RTEKind
 COMPUTED_AT_ONCE = 500
+PAGE_BYTES = 8_000  # a page of PostgreSQL has this much room for the values of one row
 
 _FLAGS = ("hasWindowFuncs", "hasTargetSRFs", "hasSubLinks", "hasDistinctOn")
 _CLAUSES = ("cteList", "onConflict", "groupingSets", "setOperations", "withCheckOptions", "mergeActionList")
@@ -37,22 +39,30 @@ def plan_fast(query: Node, table: TableDef | None, entries: Entries, names: Name
     assert table is not None, "a write has a table"
     result = [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]
     returning = f" RETURNING {', '.join(result)}" if result else ""
-    if kind != "delete" and (
-        _is_checked_by_postgres(table, names.times.zone) or (kind == "insert" and table.has_hidden_key)
-    ):
+    if kind != "delete" and (_is_checked_by_postgres(table, names.times.zone) or may_exceed_page(table)):
         raise Untranslatable
     if kind == "insert":
+        # A domain also judges the NULL of an omitted column, which the tree does not show.
+        if table.has_hidden_key or any(each.kind == DOMAIN for each in entries.needs(table)):
+            raise Untranslatable
         _refuse_ties(entries, table, table.visible, as_parent=False)
         return _insert(scope, query, table, texts(returning))
     return _change(scope, query, table, entries, returning)
 
 
 def _is_checked_by_postgres(table: TableDef, zone: str) -> bool:
-    """The engine evaluates checks in UTC."""
+    """The engine evaluates checks in UTC, and an older entry may have one that depends on the zone."""
     zoned = [column.sql for column in table.columns if zone and column.type == TIMESTAMPTZ]
     if any(name in check.expression for name in zoned for check in table.checks):
         return True
     return any(column.is_generated for column in table.columns) or not all(check.expression for check in table.checks)
+
+
+def may_exceed_page(table: TableDef) -> bool:
+    """PostgreSQL moves long values out of a row, but what remains of very many columns may not fit on its page."""
+    kinds = [table.columns[at].type for at in table.visible]
+    narrow, native = (*types.STORED_AS_INTEGERS, *types.FLOATS, BOOLEAN), types.NATIVE.values()
+    return sum([8 if each in narrow else 24 if each in native else 64 for each in kinds]) > PAGE_BYTES
 
 
 def _refuse_ties(
@@ -77,8 +87,8 @@ def _change(scope: Scope, query: Node, table: TableDef, entries: Entries, return
         head = f"DELETE FROM {table.physical}"
     else:
         _refuse_ties(entries, table, list(changes))
-        if set(changes) & set(table.shard_by):
-            raise Untranslatable  # the row may move to another shard
+        if set(changes) & {*table.shard_by, *table.unbounded_key}:
+            raise Untranslatable  # the row may move to another shard, or its key may get too long
         head = f"UPDATE {table.physical} SET "
         head += ", ".join(f"{table.columns[at].sql} = {item.sql}" for at, item in changes.items())
     pool = Pool(scope.parameters)

@@ -13,8 +13,8 @@ from itertools import zip_longest
 
 from nodes.sql.binding import Keys, insert_head, placeholders
 from nodes.sql.gather import indexes, reads
-from nodes.sql.gather.constraints import LOST_PARENTS, Check, key_in
-from nodes.sql.gather.reads import Asker, Parts, Reading, Tuples, Wanted
+from nodes.sql.gather.constraints import LOST_PARENTS, Check, Side, sides_of
+from nodes.sql.gather.reads import Asker, Parts, Reading, Tuples
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import Gathered, Reference, Stored
 from nodes.sql.schema import IMMEDIATE, ForeignKey, Fragment, Lock, TableDef
@@ -90,9 +90,9 @@ def concerned(asker: Asker, plan: Gathered, changes: Changes) -> list[Reading]:
     found = [each for at in plan.written for each in rivals(asker, plan, plan.tables[at], changes)]
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
-        if key.acts and (keys := _replaced_keys(plan, changes.get(parent.table.id), key.parent_columns)):
-            compared = [reads.compared_of(child.table, at) for at in key.columns]
-            found.append(reads.find(asker, child, Wanted([(compared, keys)])))
+        children, parents = sides_of(key, child, parent)
+        if key.acts and (keys := _replaced_keys(plan, changes.get(parent.table.id), parents)):
+            found.append(children.find(asker, keys))
     return [reading for reading in found if reading.parts]
 
 
@@ -120,16 +120,21 @@ def _unique_keys(changed: Changed) -> Tuples:
     return [key for key in keys if indexes.is_unique(detail, key)]
 
 
-def _replaced_keys(plan: Gathered, changed: Changed | None, columns: tuple[int, ...]) -> Tuples:
-    """Returns the values that rows no longer have, even if other rows have taken them."""
+def _replaced_keys(plan: Gathered, changed: Changed | None, parent: Side) -> Tuples:
+    """Returns the values that rows no longer have, even if other rows have taken them. An action also runs when 1.0
+    becomes 1.00."""
     if changed is None:
         return []
-    table = changed.table
-    kept = {(key_of(table, row), key_in(table, columns, row)) for row in changed.added if not table.has_hidden_key}
-    keys = [(key_of(table, row), key_in(table, columns, row)) for row in changed.removed]
+    table, columns = changed.table, [at for at, _ in parent.columns]
+
+    def identity(row: Row) -> str:
+        return repr([row[at] for at in (*table.primary_key, *columns)])
+
     is_own_key = bool(set(columns) & set(table.primary_key))  # then rows that exchange their keys look unchanged
-    is_sure = (not is_own_key or len(keys) == 1) and not plan.may_replace_rows
-    return list(dict.fromkeys(key for own, key in keys if None not in key and not (is_sure and (own, key) in kept)))
+    is_sure = (not is_own_key or len(changed.removed) == 1) and not plan.may_replace_rows
+    kept = {identity(row) for row in changed.added if is_sure and not table.has_hidden_key}
+    keys = dict.fromkeys(parent.key_in(row) for row in changed.removed if identity(row) not in kept)
+    return [key for key in keys if None not in key]
 
 
 def checks(asker: Asker, plan: Gathered, changes: Changes) -> list[Check]:
@@ -144,7 +149,7 @@ def checks(asker: Asker, plan: Gathered, changes: Changes) -> list[Check]:
         if (children := changes.get(child.table.id)) is not None:
             found += new_children(Check(asker, reference.key, child, parent, b""), children)
         if (parents := changes.get(parent.table.id)) is not None:
-            lost = _only_in(parent.table, key.parent_columns, parents.removed, parents.added)
+            lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
             found += Check(asker, reference.key, child, parent, b"", LOST_PARENTS).with_keys(lost)
     return found
 
@@ -156,13 +161,13 @@ def new_children(check: Check, children: Changed) -> list[Check]:
     for row in children.added if key.is_match_full else ():
         if len({row[at] is None for at in key.columns}) > 1:
             raise check.violation([row[at] for at in key.columns])
-    return check.with_keys(_only_in(children.table, key.columns, children.added, children.removed))
+    return check.with_keys(_only_in(sides_of(key, check.child, check.parent)[0], children.added, children.removed))
 
 
-def _only_in(table: TableDef, columns: tuple[int, ...], rows: list[Row], others: list[Row]) -> Tuples:
+def _only_in(side: Side, rows: list[Row], others: list[Row]) -> Tuples:
     """Returns the keys without NULL that `rows` have and `others` do not."""
-    known = {key_in(table, columns, row) for row in others}
-    keys = dict.fromkeys(key_in(table, columns, row) for row in rows)
+    known = {side.key_in(row) for row in others}
+    keys = dict.fromkeys(side.key_in(row) for row in rows)
     return [key for key in keys if None not in key and key not in known]
 
 

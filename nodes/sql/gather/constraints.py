@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
@@ -20,6 +20,7 @@ from nodes.sql.gather.reads import Asker, Reading, Tuples, Wanted
 from nodes.sql.gather.rows import Packed, Row
 from nodes.sql.plan import Stored
 from nodes.sql.schema import ForeignKey, Index, TableDef
+from nodes.sql.values import references
 
 KEYS_AT_ONCE = 1_000
 MERGED_BYTES, MERGED_AMONG = 1_000, 200  # these keep `merged` short enough for the event loop
@@ -60,27 +61,23 @@ class Check(msgspec.Struct, array_like=True, tag="check"):
         detail = self.constraint.detail
         if not isinstance(detail, ForeignKey):
             return self._check_unique(keys)
+        child, parent = sides_of(detail, self.child, self.parent)
         if self.step == 0:
-            return self._next(keys, self._find(self.parent, detail.parent_columns, keys))
+            return self._next(keys, parent.find(self.asker, keys, only=detail.parent_columns))
         if self.step == 1:
-            table = self.parent.table
-            present = {key_in(table, detail.parent_columns, row) for row in rows.unpack(table, self.found)}
+            present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.found)}
             missing = [key for key in keys if key not in present]
             if missing and self.reason == NEW_KEY:  # the caller has just read the children
                 raise self.violation(missing[0])
-            return self._next(missing, self._find(self.child, detail.columns, missing)) if missing else None
+            limit = int(len(detail.columns) == 1)  # one child is enough
+            return self._next(missing, child.find(self.asker, missing, limit, detail.columns)) if missing else None
         for row in rows.unpack(self.child.table, self.found):
-            if key_in(self.child.table, detail.columns, row) in keys:
+            if child.key_in(row) in keys:
                 raise self.violation([row[at] for at in detail.columns])
         return None
 
     def _next(self, keys: Tuples, reading: Reading) -> tuple[Check, Reading]:
         return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, found=[]), reading
-
-    def _find(self, stored: Stored, columns: tuple[int, ...], keys: Tuples) -> Reading:
-        compared = [reads.compared_of(stored.table, at) for at in columns]
-        is_one_enough = self.step == 1 and len(columns) == 1
-        return reads.find(self.asker, stored, Wanted([(compared, keys)], limit=int(is_one_enough), only=columns))
 
     def _check_unique(self, keys: Tuples) -> tuple[Check, Reading] | None:
         index = self.constraint
@@ -135,6 +132,24 @@ def merged(checks: list[Check], new: Check) -> list[Check]:
     return [*checks, new]
 
 
-def key_in(table: TableDef, columns: tuple[int, ...], row: Row) -> tuple[Value, ...]:
-    """Returns the comparable values of a row's columns."""
-    return tuple([types.comparable(table.columns[at].type, row[at]) for at in columns])
+class Side(NamedTuple):
+    """Describes the child or the parent of a foreign key. Each of its `columns` is a position and the parent's type."""
+
+    stored: Stored
+    columns: list[tuple[int, str]]
+
+    def key_in(self, row: Row) -> tuple[Value, ...]:
+        """Returns the values of a row in the form in which both sides are compared."""
+        own = self.stored.table.columns
+        return tuple([references.key(own[at].type, parent, row[at]) for at, parent in self.columns])
+
+    def find(self, asker: Asker, keys: Tuples, limit: int = 0, only: tuple[int, ...] = ()) -> Reading:
+        own = self.stored.table.columns
+        compared = [references.compared(own[at].sql, own[at].type, parent) for at, parent in self.columns]
+        return reads.find(asker, self.stored, Wanted([(compared, keys)], limit=limit, only=only))
+
+
+def sides_of(key: ForeignKey, child: Stored, parent: Stored) -> tuple[Side, Side]:
+    compared_as = key.compared_as or tuple([parent.table.columns[at].type for at in key.parent_columns])
+    own, theirs = (list(zip(each, compared_as, strict=True)) for each in (key.columns, key.parent_columns))
+    return Side(child, own), Side(parent, theirs)

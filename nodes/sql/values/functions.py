@@ -13,7 +13,7 @@ from typing import Any
 import apsw
 
 from nodes.sql.patience import HERE, Patience
-from nodes.sql.values import binaries, doubles, moments, numerics, patterns, semantics
+from nodes.sql.values import binaries, doubles, moments, numerics, patterns, references, semantics
 
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     **semantics.SCALARS,
@@ -22,6 +22,7 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     **moments.SCALARS,
     **binaries.SCALARS,
     **patterns.SCALARS,
+    **references.SCALARS,
 }
 
 # These take the same time for all arguments, and most transfers call them.

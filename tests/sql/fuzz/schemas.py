@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tests.sql.both import Postgres
-from tests.sql.fuzz.values import ARRAY, CHARACTER, INT, INTERVAL, JSONB, KIND_OF, KINDS, TEXT, Kind, literal
+from tests.sql.fuzz.values import ARRAY, INT, INTERVAL, JSONB, KIND_OF, KINDS, TEXT, Kind, literal
 
 ACTIONS = ("CASCADE", "CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT", "NO ACTION")
 TIMINGS = ("", "", "", "", " DEFERRABLE", " DEFERRABLE INITIALLY DEFERRED")
-NO_PARENTS = (JSONB, INTERVAL, CHARACTER, ARRAY)  # docs/sql.md says that a foreign key cannot have these types
+NOT_DEFERRABLE = (JSONB, INTERVAL, ARRAY)  # the store refuses a deferrable key with these types
 
 _COLUMNS = """SELECT relname, relkind = 'v', attname, format_type(atttypid, atttypmod), attnotnull, attgenerated <> ''
     FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid
@@ -120,7 +120,7 @@ class Schemas:
         rng, columns = self._rng, self._some([each for each in table.columns if not each.is_generated], 3)
         nulls = " NULLS NOT DISTINCT" * (rng.random() < 0.2)
         if rng.random() < 0.15:
-            timing = "" if any(each.kind in NO_PARENTS for each in columns) else rng.choice(TIMINGS)
+            timing = "" if any(each.kind in NOT_DEFERRABLE for each in columns) else rng.choice(TIMINGS)
             return f"ALTER TABLE {table.name} ADD UNIQUE{nulls} ({_names(columns)}){timing}"
         keys = [
             f"({rng.choice(each.kind.forms).format(each.name)})"
@@ -144,8 +144,8 @@ class Schemas:
         taken = {name for each in child.references if each.parent == parent.name for name in each.columns}
         own = [each for each in own if each.name not in taken]  # the order of two such keys matters (docs/sql.md)
         for key in rng.sample(keys, len(keys)):
-            kinds = [parent.column(name).kind if NAME.fullmatch(name) else JSONB for name in key]
-            choices = [[each for each in own if each.kind == kind and kind not in NO_PARENTS] for kind in kinds]
+            kinds = [parent.column(name).kind if NAME.fullmatch(name) else None for name in key]
+            choices = [[each for each in own if each.kind == kind] for kind in kinds]
             if all(choices) and len(set(columns := [rng.choice(each) for each in choices])) == len(key):
                 timing = rng.choice(TIMINGS)
                 match = " MATCH FULL" * (not timing and rng.random() < 0.2)  # the store never defers its test for NULL
