@@ -66,3 +66,7 @@ def test_a_program_may_add_its_own_statement_to_the_request_of_a_user(alice: Clu
     own = Statement("INSERT INTO txstore_kept VALUES (1, 1)", of_program=True)
     assert is_denied(alice, own, Statement("DELETE FROM txstore_kept"))
     assert alice.submit(Request([own])).results[0].row_count == 1
+
+
+def test_a_user_cannot_skip_constraints_as_a_restore_does(alice: Cluster) -> None:
+    assert is_denied(alice, Statement("INSERT INTO mine SELECT 1, 1", is_restore=True))
