@@ -164,7 +164,7 @@ class Gathering:
                 self._call,
                 bound.columns,
                 self._bounded(rows),
-                blocks.firsts,
+                blocks.starts,
                 seed,
                 earlier,
                 as_json,

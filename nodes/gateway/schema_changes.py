@@ -24,7 +24,7 @@ from nodes.gateway.statements import StalePlan
 from nodes.gateway.tasks import Task
 from nodes.mirror.conversion import Convert
 from nodes.mirror.definitions import PlanChange
-from nodes.mirror.evaluation import Evaluated, counter_of
+from nodes.mirror.evaluation import Evaluated
 from nodes.requests import Statement
 from nodes.sql.ddl.fragments import Commit
 from nodes.sql.ddl.passes import Pass
@@ -35,6 +35,8 @@ from nodes.sql.gather.rows import Packed
 from nodes.sql.gather.steps import Again
 from nodes.sql.plan import Stored
 from nodes.sql.prepare import KEPT, may_be_stale, permit
+from nodes.sql.schema import TableDef
+from nodes.sql.sequences import State, initial
 
 PAGE_ROWS = 400  # on each shard; it locks each of them
 CLEAN_UP_TICKS, KNOWN_TICKS = 200, 40
@@ -67,6 +69,9 @@ class SchemaChanger:
         if change is None:
             await self._statements.refresh_catalog(self._deadline)
             return await self.plan(is_current=True)
+        if change.unread:
+            await self._read_last_values(change.unread)
+            return await self.plan(is_current)
         if change.changed and not self._gateway.surroundings.is_upgraded:
             raise not_upgraded("a schema change")
         for name in change.changed:
@@ -101,6 +106,14 @@ class SchemaChanger:
         if self._has_staged:
             Task(_drop_staged(self._gateway, self._request.builder), lambda _: None)
 
+    async def _read_last_values(self, sequences: list[TableDef]) -> None:
+        try:
+            for each in sequences:
+                state = await self._gateway.sequences.take(each, 0, self._deadline)
+                self._request.last_values[each.id] = state.last_value
+        except StalePlan:
+            await self._statements.refresh_catalog(self._deadline)
+
     async def _stage(self, commit: Commit) -> None:
         self._has_staged = True
         await run_alone(self._gateway, self._user, self._deadline, partial(_define, commit, self._deadline))
@@ -123,7 +136,7 @@ class SchemaChanger:
 
     async def _pass(self, over: Pass, steps: Steps) -> None:
         """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
-        counters = [self._request.counters.get(each.name, counter_of(each).first) for each in over.sequences]
+        counters = [self._request.counters.get(each.name, initial(each)) for each in over.sequences]
         pages = TablePages(over.source, range(1, self._asker.shards + 1), PAGE_ROWS)
         while pages.after:
             access = Snapshot(self._gateway.reads, self._user) if over.is_online else steps
@@ -136,8 +149,8 @@ class SchemaChanger:
                 pages.shrink(error)
         self._request.counters |= {each.name: value for each, value in zip(over.sequences, counters, strict=True)}
 
-    async def _pass_page(self, over: Pass, page: Fetched, counters: list[int], steps: Steps) -> list[int]:
-        """Returns the next values of the pass's sequences. A page that fails has written nothing."""
+    async def _pass_page(self, over: Pass, page: Fetched, counters: list[State], steps: Steps) -> list[State]:
+        """Returns the states of the pass's sequences. A page that fails has written nothing."""
         if over.is_online:
             await run_alone(self._gateway, self._user, self._deadline, partial(self._index, over, page))
             return counters
@@ -146,7 +159,7 @@ class SchemaChanger:
         if found.steps:
             copy = partial(self._copy, over, page, counters, found)
             await run_alone(self._gateway, self._user, self._deadline, copy, steps.session.age)
-        return found.counters
+        return [new or old for new, old in zip(found.counters, counters, strict=True)]
 
     async def _index(self, over: Pass, page: Fetched, steps: Steps) -> None:
         """Reads the rows of a page again, with a lock on each, and writes their entries."""
@@ -155,14 +168,16 @@ class SchemaChanger:
         if current.packed:
             await self._reads(steps).write((await self._convert(over, current, [])).steps)
 
-    async def _copy(self, over: Pass, page: Fetched, counters: list[int], found: Evaluated, steps: Steps) -> None:
+    async def _copy(self, over: Pass, page: Fetched, counters: list[State], found: Evaluated, steps: Steps) -> None:
         """Writes a converted page, unless it has the unique key of a row that was copied before."""
         fetched = await self._reads(steps).fetch(found.concerned)
         if rivals := [packed for each in fetched for packed in each.packed]:
             await self._convert(over, page, counters, rivals)
         await self._reads(steps).write(found.steps)
 
-    async def _convert(self, over: Pass, page: Fetched, counters: list[int], rivals: Packed | None = None) -> Evaluated:
+    async def _convert(
+        self, over: Pass, page: Fetched, counters: list[State], rivals: Packed | None = None
+    ) -> Evaluated:
         work = Convert(self._request, over, page.packed, counters, self._statements.seed(), rivals or [])
         found: Evaluated = await self._statements.compute(work, self._user, self._deadline)
         if found.is_stale:

@@ -23,10 +23,11 @@ from nodes.gateway.attempts import Attempts
 from nodes.gateway.statements import StalePlan
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future, Task
-from nodes.mirror.evaluation import counter_of
-from nodes.sql.binding import Keys
+from nodes.sql import sequences
+from nodes.sql.binding import Keys, placeholders
 from nodes.sql.plan import Gathered
 from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.sequences import State, Update, after, counter_of
 
 
 class Sequences:
@@ -34,29 +35,29 @@ class Sequences:
 
     def __init__(self, surroundings: Surroundings, attempts: Attempts, deadlines: Deadlines) -> None:
         self._around, self._attempts, self._deadlines = surroundings, attempts, deadlines
-        self._waiting: dict[tuple[int, int], list[tuple[int, int, Future[int | None]]]] = {}  # by id and version
-        self._cached: dict[int, tuple[int, int, int]] = {}  # maps an id to its version, next value and values left
+        self._waiting: dict[tuple[int, int], list[tuple[int, int, Future[State | None]]]] = {}  # by id and version
+        self._cached: dict[int, tuple[int, State, int]] = {}  # maps an id to its version, state and values left
         self._lent: list[tuple[Collection[int], bytes]] = []
         self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
 
     @contextmanager
-    def lending(self, sequences: Collection[int], age: bytes) -> Iterator[None]:
+    def lending(self, ids: Collection[int], age: bytes) -> Iterator[None]:
         """Makes the transactions of the sequences with these ids at least this old while the block runs."""
         for attempt, id in self._running.items():
-            if id in sequences and age < attempt.age:
+            if id in ids and age < attempt.age:
                 attempt.date(age)
-        self._lent.append((sequences, age))
+        self._lent.append((ids, age))
         try:
             yield
         finally:
-            self._lent.remove((sequences, age))
+            self._lent.remove((ids, age))
 
-    async def take(self, sequence: TableDef, count: int, deadline: int) -> int:
-        """Returns the first of `count` consecutive values. Raises StalePlan or a StoreError."""
-        version, first, left = self._cached.get(sequence.id, (0, 0, 0))
+    async def take(self, sequence: TableDef, count: int, deadline: int) -> State:
+        """Takes `count` consecutive values, and returns the state before them. Raises StalePlan or a StoreError."""
+        version, state, left = self._cached.get(sequence.id, (0, State(0, False), 0))
         if version == sequence.version and 0 < count <= left:
-            self._cached[sequence.id] = version, first + count * counter_of(sequence).increment, left - count
-            return first
+            self._cached[sequence.id] = version, after(sequence, state, count), left - count
+            return state
         shard = _place(sequence, self._around.shards)[1]
         taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
         taken.stops.append(lambda: None)
@@ -65,18 +66,16 @@ class Sequences:
         self._waiting.setdefault(key, []).append((count, deadline, taken))
         if is_idle:
             self._serve(sequence)
-        found: int | None = await taken
+        found: State | None = await taken
         if found is None:
             raise StalePlan(0)
         return found
 
-    async def set(self, sequence: TableDef, value: int, seen: int | None, deadline: int) -> None:
-        """A statement that has `seen` the next value and moves it ahead does not undo what others took since then."""
+    async def set(self, sequence: TableDef, state: State, seen: State | None, deadline: int) -> None:
+        """A statement that has `seen` the state and moves it ahead does not undo what others took since then."""
         self._cached.pop(sequence.id, None)
-        increment = counter_of(sequence).increment
-        is_ahead = seen is not None and (value - seen) * increment > 0
-        expression = f'{"max" if increment > 0 else "min"}("next", ?1)' if is_ahead else "?1"
-        if await self._commit(sequence, expression, value, deadline) is None:
+        is_ahead = seen is not None and sequences.is_ahead(sequence, state, seen)
+        if await self._commit(sequence, sequences.replacing(sequence, state, is_ahead), deadline) is None:
             raise StalePlan(0)
 
     def _serve(self, sequence: TableDef) -> None:
@@ -88,39 +87,41 @@ class Sequences:
         needed = sum(count for count, _, _ in asked)
         taken = max(needed, counter.cache) if needed else 0
         deadline = max(deadline for _, deadline, _ in asked)
-        step = taken * counter.increment
         Task(
-            self._commit(sequence, 'pg_int8("next" + ?1)', step, deadline),
+            self._commit(sequence, sequences.advancing(sequence, taken), deadline),
             partial(self._on_taken, sequence, asked, taken),
         )
 
     def _on_taken(
-        self, sequence: TableDef, asked: list[tuple[int, int, Future[int | None]]], taken: int, end: Any
+        self, sequence: TableDef, asked: list[tuple[int, int, Future[State | None]]], taken: int, state: Any
     ) -> None:
-        increment, spare = counter_of(sequence).increment, taken - sum(count for count, _, _ in asked)
-        if isinstance(end, int) and spare:
-            self._cached[sequence.id] = sequence.version, end - spare * increment, spare
+        needed = sum(count for count, _, _ in asked)
+        if isinstance(state, State) and taken > needed:
+            self._cached[sequence.id] = sequence.version, after(sequence, state, needed), taken - needed
         for count, _, future in asked:
-            future.resolve(end - taken * increment if isinstance(end, int) else end and StoreError.of(end.info))
-            taken -= count
+            if isinstance(state, State):
+                future.resolve(state)
+                state = after(sequence, state, count)
+            else:
+                future.resolve(state and StoreError.of(state.info))
         self._serve(sequence)
 
-    async def _commit(self, sequence: TableDef, expression: str, value: int, deadline: int) -> int | None:
-        """Sets the next value to the expression, and returns it. Returns None if the sequence has changed."""
+    async def _commit(self, sequence: TableDef, update: Update, deadline: int) -> State | None:
+        """Returns the state before the update, or None if the sequence has changed."""
         attempts, around = self._attempts, self._around
-        shard, fragments = _fragments(sequence, expression, value, around.shards)
+        shard, fragments = _fragments(sequence, update, around.shards)
         while around.now < deadline:
             if not attempts.has_recent_timestamp():
                 await attempts.draw(deadline)
             txn, ended = attempts.mint(shard, 0), Future[Any]()
-            age = min([ages.undated(txn), *(lent for sequences, lent in self._lent if sequence.id in sequences)])
+            age = min([ages.undated(txn), *(lent for ids, lent in self._lent if sequence.id in ids)])
             attempt = Attempt(txn, age, {shard: fragments}, deadline, around, lambda rows, then: None, ended.resolve)
             self._running[attempt] = sequence.id
             attempts.begin(attempt)
             end = await ended
             del attempts.running[txn], self._running[attempt]
             if isinstance(end, Committed):
-                return int(end.rows[shard][-1].rows[0][0])
+                return sequences.from_row(sequence, end.rows[shard][1].rows[0])
             if isinstance(end, Aborted) and end.refusal.cause == STALE:
                 return None
             if isinstance(end, Aborted) and end.refusal.error is not None and end.refusal.cause == FAILED:
@@ -135,69 +136,71 @@ def _place(sequence: TableDef, shards: int) -> tuple[list[bytes], str]:
     return path, f"s{shard}"
 
 
-def _fragments(sequence: TableDef, expression: str, value: int, shards: int) -> tuple[str, list[Fragment]]:
+def _fragments(sequence: TableDef, update: Update, shards: int) -> tuple[str, list[Fragment]]:
+    """The fragments create the row if it is missing, read it, and update it."""
     keys, name, tables = Keys(sequence, (0,), 1), sequence.physical, [(sequence.id, sequence.version)]
     path, shard = _place(sequence, shards)
     locks = keys.locks(Lock(sequence.id, b"", "IX"), path, "IX", "X")
-    create = f'INSERT INTO {name} ("one", "next") SELECT ?1, ?2 WHERE NOT EXISTS (SELECT 1 FROM {name})'
-    head, condition = f'UPDATE {name} SET "next" = {expression}', ' WHERE "one" = ?2'
-    place = (len(head), len(head + condition))
+    columns = ", ".join([each.sql for each in sequence.columns[1:]])
+    row = [sequence.id, *sequences.to_row(sequence, sequences.initial(sequence))]
+    marks = placeholders(len(row), 1, 0)[1:-1]
+    create = f'INSERT INTO {name} ("one", {columns}) SELECT {marks} WHERE NOT EXISTS (SELECT 1 FROM {name})'
+    head = f"UPDATE {name} SET {update.assignments}"
+    sql, values = f'{head} WHERE "one" = ?1 AND ({update.condition})', [sequence.id, *update.values]
     return shard, [
-        Fragment(0, create, [sequence.id, counter_of(sequence).first], tables, locks, writes=True, point=True),
-        Fragment(
-            0,
-            f'{head}{condition} RETURNING "next"',
-            [value, sequence.id],
-            tables,
-            locks,
-            True,
-            point=True,
-            condition=place,
-        ),
+        Fragment(0, create, row, tables, locks, writes=True, point=True),
+        Fragment(0, f"SELECT {columns} FROM {name}", [], tables, locks, writes=False, point=True),
+        Fragment(0, sql, values, tables, locks, writes=True, point=True, condition=(len(head), len(sql))),
     ]
 
 
 class Blocks:
-    """Holds the values that one evaluation may take from its sequences: `firsts` and as many after them as it has.
+    """Holds the values that one evaluation may take from its sequences, which follow the states `starts`.
 
     If their number is not known, a first run with arbitrary values shows it. A run that `is_dry` takes nothing.
     """
 
-    def __init__(self, sequences: Sequences, plan: Gathered, deadline: int, is_dry: bool) -> None:
-        self._sequences, self._plan, self._deadline, self._is_dry = sequences, plan, deadline, is_dry
+    def __init__(self, source: Sequences, plan: Gathered, deadline: int, is_dry: bool) -> None:
+        self._source, self._plan, self._deadline, self._is_dry = source, plan, deadline, is_dry
         counters = [counter_of(sequence) for sequence, _ in plan.sequences]
-        self.firsts = [each.least + (each.most - each.least) * 5 // 7 for each in counters]  # no setval will choose it
+        # Rows are unlikely to have these values. Every setval shows on a sequence that is called (`counters`).
+        self.starts = [State(each.least + (each.most - each.least) * 5 // 7, plan.sets_sequences) for each in counters]
         self._counts = [0] * len(counters)
-        self._seen: dict[int, int] = {}  # the next values of the sequences that the statement reads, by id
+        self._seen: dict[int, State] = {}  # of the sequences that the statement reads, by id
 
     async def begin(self) -> None:
         for at, (sequence, count) in enumerate(self._plan.sequences):
             if count == 0 or (count > 0 and not self._is_dry):
                 await self._take(at, count)
+            else:
+                self.starts[at] = self._seen.get(sequence.id, self.starts[at])
             if count == 0:
-                self._seen[sequence.id] = self.firsts[at]
-            elif self._plan.sets_sequences:
-                self.firsts[at] = self._seen.get(sequence.id, self.firsts[at])
+                self._seen[sequence.id] = self.starts[at]
 
-    async def were_too_few(self, nexts: list[int]) -> bool:
-        """Takes more values if the evaluation, which has left these next values, needed them."""
-        firsts, counts = list(self.firsts), list(self._counts)
-        for at, (sequence, _) in enumerate(
-            self._plan.sequences if nexts and not self._plan.sets_sequences and not self._is_dry else ()
-        ):
-            used = -((firsts[at] - nexts[at]) // counter_of(sequence).increment)  # the last step may end at 2**63 - 1
-            if used > self._counts[at]:
+    async def were_too_few(self, ends: list[State | None]) -> bool:
+        """Takes more values if the evaluation, which has left these states, needed them."""
+        counts = list(self._counts)
+        for at, sequence, end in self._changed(ends) if not self._plan.sets_sequences else ():
+            if (used := sequences.distance(sequence, self.starts[at], end)) > counts[at]:
                 await self._take(at, used)
         return counts != self._counts
 
-    async def keep_settings(self, nexts: list[int]) -> None:
+    async def keep_settings(self, ends: list[State | None]) -> None:
         """Stores what `setval` has done."""
-        for at, (sequence, count) in enumerate(
-            self._plan.sequences if self._plan.sets_sequences and not self._is_dry else ()
-        ):
-            if count and nexts[at] != self.firsts[at]:
-                await self._sequences.set(sequence, nexts[at], self._seen.get(sequence.id), self._deadline)
+        for _, sequence, end in self._changed(ends) if self._plan.sets_sequences else ():
+            if end != (seen := self._seen.get(sequence.id)):
+                await self._source.set(sequence, end, seen, self._deadline)
+
+    def _changed(self, ends: list[State | None]) -> list[tuple[int, TableDef, State]]:
+        pairs = enumerate(zip(self._plan.sequences, ends, strict=False))
+        return [(at, sequence, end) for at, ((sequence, count), end) in pairs if count and end and not self._is_dry]
 
     async def _take(self, at: int, count: int) -> None:
-        self.firsts[at] = await self._sequences.take(self._plan.sequences[at][0], count, self._deadline)
+        """Extends a block to `count` values. It begins anew if someone else has taken the values that follow."""
+        sequence, held = self._plan.sequences[at][0], self._counts[at]
+        start = await self._source.take(sequence, count - held, self._deadline)
+        if not held:
+            self.starts[at] = start
+        elif start != after(sequence, self.starts[at], held):
+            self.starts[at] = await self._source.take(sequence, count, self._deadline)
         self._counts[at] = count

@@ -9,7 +9,7 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.errors import NotSupported
 from nodes.mirror import filling
-from nodes.mirror.definitions import load_concerned, run_ddl, words_of
+from nodes.mirror.definitions import load_concerned, run_ddl, starting, words_of
 from nodes.mirror.evaluation import Evaluated, counters, encoded_steps, setting
 from nodes.mirror.mirror import Mirror
 from nodes.mirror.work import with_mirror
@@ -20,11 +20,12 @@ from nodes.sql.gather.changes import Changed
 from nodes.sql.gather.reads import Asker
 from nodes.sql.gather.rows import Packed, Row
 from nodes.sql.schema import DOMAIN, IMMEDIATE, TYPE, Index, TableDef
+from nodes.sql.sequences import State
 
 
 class Convert(msgspec.Struct, array_like=True, tag="convert"):
     """Returns the steps that write a page to the new table and the new indexes, and the checks of new foreign keys.
-    `seed` makes hidden keys, and `counters` has the next values of the pass's sequences.
+    `seed` makes hidden keys, and `counters` has the states of the pass's sequences.
 
     The engine does not enforce every unique index. So the answer says which rows of the new table are `concerned`, and
     another run compares the page with these `rivals`.
@@ -35,7 +36,7 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
     request: Request
     over: Pass
     packed: Packed
-    counters: list[int]
+    counters: list[State]
     seed: bytes
     rivals: Packed = []
 
@@ -69,8 +70,9 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
 
     def _fill_and_change(self, mirror: Mirror, stored: list[Row]) -> None:
         over, connection = self.over, mirror.connection
-        load_concerned(mirror, words_of(self.request))
-        connection.run(f"BEGIN; DISCARD SEQUENCES; CALL txstore_distrust(); {filling.clock(self.request.now_us)}")
+        started = starting(self.request, load_concerned(mirror, words_of(self.request)))
+        clock = filling.clock(self.request.now_us)
+        connection.run(f"BEGIN; {started}; CALL txstore_distrust(); {clock}")
         older_rules = self._older_rules(mirror)
         if over.names is None:
             script, data = filling.filling(over.source, stored)
@@ -80,12 +82,12 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         times = filling.setting_times(self.request.times)  # for new CHECKs, and the defaults of new columns
         connection.run(f"{times}; CALL txstore_validate()")
         if over.names is not None:
-            settings = [f"SELECT {setting(*each)}" for each in zip(over.sequences, self.counters, strict=True)]
+            settings = setting(over.sequences, self.counters)
             table = over.source if over.copies else over.target
             added = [column.older_value for column in table.columns[len(over.source.columns) :]]
             script, data = filling.filling(table, [row + added for row in stored], over.target.sql_name, over.names)
             suspending = f"CALL txstore_suspend('{older_rules}')"
-            connection.run("; ".join(["CALL txstore_disarm()", suspending, *settings, script]), [data])
+            connection.run("; ".join(["CALL txstore_disarm()", suspending, settings, script]), [data])
         filling.reset_times(connection, self.request.times)
 
     def _older_rules(self, mirror: Mirror) -> str:
@@ -105,12 +107,12 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
 
     def _refuse_older_sequences(self, mirror: Mirror) -> None:
         """The mirror does not know which values an existing sequence has given out."""
-        used = mirror.connection.rows("SELECT seqrelid::regclass FROM pg_sequence WHERE txstore_is_used(seqrelid)")
-        for (name,) in used:
+        used = "SELECT seqrelid::regclass FROM pg_sequence WHERE txstore_last_value(seqrelid) IS NOT NULL"
+        for (name,) in mirror.connection.rows(used):
             if all(name != each.sql_name for each in self.over.sequences):
                 raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
 
-    def _written(self, found: list[filling.Found], taken: list[int]) -> Evaluated:
+    def _written(self, found: list[filling.Found], taken: list[State | None]) -> Evaluated:
         over, asker = self.over, Asker(0, self.request.shards)
         new_rows = Changed(over.target, added=[each.row for each in found])
         entries = [each.entries(over.target, over.indexes) for each in found]

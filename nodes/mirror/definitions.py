@@ -11,6 +11,7 @@ from nodes.core.engine import Evaluator
 from nodes.errors import BadRequest, StoreError
 from nodes.mirror.analysis import positioned
 from nodes.mirror.connection import string
+from nodes.mirror.evaluation import setting
 from nodes.mirror.filling import clock, reset_times, setting_times
 from nodes.mirror.mirror import Mirror, Objects
 from nodes.mirror.work import with_mirror
@@ -19,8 +20,13 @@ from nodes.sql import text
 from nodes.sql.catalog import Entries, closure
 from nodes.sql.ddl.comparison import Trial
 from nodes.sql.ddl.described import Described
+from nodes.sql.ddl.fragments import Commit
 from nodes.sql.ddl.planner import Request, SchemaChange, plan_change, plan_clean_up
+from nodes.sql.gather.planner import lean
 from nodes.sql.schema import FOREIGN_KEY, INDEX, SCHEMA, SEQUENCE, TABLE, TableDef
+from nodes.sql.sequences import State, counter_of
+
+_CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))  # with these words, ALTER can do that to a sequence
 
 
 class PlanChange(msgspec.Struct, array_like=True, tag="change"):
@@ -40,9 +46,13 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
         if "txstore_held" in words:
             raise BadRequest("permission denied for table txstore_held", sqlstate="42501")
         while True:
-            names = {entry.name for entry in load_concerned(mirror, words)}
+            concerned = load_concerned(mirror, words)
+            unread = [each for each in concerned if each.kind == SEQUENCE and each.id not in self.request.last_values]
+            if unread and "alter" in words and words & _CHANGES_LIMITS:
+                return SchemaChange(Commit([]), [], unread=[lean(each) for each in unread])
+            names = {entry.name for entry in concerned}
             try:
-                trial = self._try(mirror, names)
+                trial = self._try(mirror, names, starting(self.request, concerned))
                 # PostgreSQL may have chosen a name that belongs to an entry which the mirror does not hold.
                 others = [each for each in trial.after.values() if each.name not in names]
                 taken = {each.word for each in others if mirror.entries.table(each.name)}
@@ -52,13 +62,11 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
                 mirror.roll_back()
             words |= taken
 
-    def _try(self, mirror: Mirror, names: set[str]) -> Trial:
+    def _try(self, mirror: Mirror, names: set[str], started: str) -> Trial:
         known = objects = mirror.objects()
         # A table of version 0.2.0 has no entry for the index of its primary key.
         ids = [id for id, each in known.items() if each.name in names or (each.kind == INDEX and each.table in names)]
-        sequences = ", ".join(["0", *(id for id in ids if known[id].kind == SEQUENCE)])
-        started = f"SELECT setval(seqrelid, seqstart) FROM pg_sequence WHERE seqrelid IN ({sequences})"
-        mirror.connection.run(f"BEGIN; {clock(self.request.now_us)}; {started}")  # so that a RESTART shows
+        mirror.connection.run(f"BEGIN; {clock(self.request.now_us)}; {started}")
         before, shard_by = _describe(mirror, known, ids), dict[str, tuple[str, ...]]()
         for number, sql in enumerate(self.request.statements):
             given = run_ddl(mirror, number, sql, self.request.times)
@@ -67,6 +75,14 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
                 shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
         after = _describe(mirror, objects, [id for id in objects if id in before or id not in known])
         return Trial(self.request.statements, before, after, shard_by)
+
+
+def starting(request: Request, concerned: list[TableDef]) -> str:
+    """Returns the statements that give the sequences their last values, if those matter, against which PostgreSQL
+    checks new limits. All count as called, so that a RESTART shows."""
+    sequences = [each for each in concerned if each.kind == SEQUENCE]
+    values = [request.last_values.get(each.id, counter_of(each).first) for each in sequences]
+    return setting(sequences, [State(value, True) for value in values])
 
 
 def words_of(request: Request) -> set[str]:

@@ -32,7 +32,8 @@ from nodes.sql.gather.constraints import Check
 from nodes.sql.gather.reads import Asker, Reading, by_keys
 from nodes.sql.gather.rows import Packed, Row
 from nodes.sql.plan import Stored
-from nodes.sql.schema import TEXT, Counter, TableDef
+from nodes.sql.schema import TEXT, TableDef
+from nodes.sql.sequences import State, counter_of
 
 MOST_CHANGED_ROWS, MOST_CHANGED_BYTES = 200_000, 5 * MAX_ROW_BYTES // 2  # of a page, or a statement without pages
 
@@ -41,7 +42,7 @@ class Evaluated(msgspec.Struct, array_like=True):
     """Holds what an evaluation found.
 
     `result` is an encoded Result. `steps` are encoded Parts that write the changes. They, or the `error`, are right
-    unless the `concerned` readings find new rows. `checks` follow the writes. `counters` has the next value of each
+    unless the `concerned` readings find new rows. `checks` follow the writes. `counters` has the state of each
     sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned. With
     SKIP LOCKED, `locked` has the number of rows that PostgreSQL has locked in each table, and a reading to lock them.
     """
@@ -51,14 +52,14 @@ class Evaluated(msgspec.Struct, array_like=True):
     steps: list[msgspec.Raw] = []
     concerned: list[Reading] = []
     checks: list[Check] = []
-    counters: list[int] = []
+    counters: list[State | None] = []
     error: ErrorInfo | None = None
     is_stale: bool = False
     locked: dict[int, tuple[int, Reading]] = {}
 
 
 class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
-    """Runs a statement on the `rows` of its tables. `counters` has the next value of each of its sequences.
+    """Runs a statement on the `rows` of its tables. `counters` has the state of each of its sequences.
 
     `seed` is different for each statement, and makes its random numbers and its hidden keys. The result continues the
     encoded Result `earlier`, if there is one. `past` is as in `with_mirror`. If it `is_dry`, nothing is to be
@@ -72,7 +73,7 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
     call: Call
     columns: tuple[Column, ...]
     rows: list[Packed]
-    counters: list[int]
+    counters: list[State]
     seed: bytes
     earlier: bytes = b""
     as_json: bool = False
@@ -209,9 +210,8 @@ class _Evaluation:
         script += [filling.selection(each.table, each.indexes) for each in self._written]
         if suspends and not work.call.is_restore:
             script.append(filling.resuming([plan.tables[at].table for at in plan.written], plan.resolves_conflicts))
-        calls = [f"setseed({xxhash.xxh3_64_intdigest(work.seed) / 2**64})"]
-        calls += [setting(sequence, value) for (sequence, _), value in zip(plan.sequences, work.counters, strict=True)]
-        script += [filling.clock(work.call.values[-1]), *(f"SELECT {call}" for call in calls)]
+        script += [filling.clock(work.call.values[-1]), f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
+        script += [setting([sequence for sequence, _ in plan.sequences], work.counters)] if plan.sequences else []
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
         script += [filling.setting_times(plan.times)]
         return self._mirror.connection.run("; ".join(script), [data for _, data in fills])
@@ -293,25 +293,19 @@ def _too_many_changes() -> TooLarge:
     return TooLarge(f"{words} {MOST_CHANGED_BYTES >> 20} MiB at most: split it into several statements")
 
 
-def setting(sequence: TableDef, value: int) -> str:
-    """Returns the call that makes `value` the next one of a sequence, or that exhausts the sequence."""
-    counter = counter_of(sequence)
-    is_called = value != counter.first and counter.least <= value - counter.increment <= counter.most
-    last = value - counter.increment * is_called
-    within = min(max(last, counter.least), counter.most)
-    return f"setval({string(sequence.sql_name)}, {within}, {is_called or within != last})"
+def setting(sequences: list[TableDef], states: list[State]) -> str:
+    """Returns the statements that give the sequences these states, and mark all sequences as unused."""
+    script = []
+    for sequence, state in zip(sequences, states, strict=True):
+        counter = counter_of(sequence)
+        within = min(max(state.last_value, counter.least), counter.most)  # a nextval may have raced with an ALTER
+        script.append(f"SELECT setval({string(sequence.sql_name)}, {within}, {state.is_called})")
+    return "; ".join([*script, "DISCARD SEQUENCES"])
 
 
-def counters(mirror: Mirror, sequences: list[TableDef]) -> list[int]:
-    """Returns the next value of each sequence."""
+def counters(mirror: Mirror, sequences: list[TableDef]) -> list[State | None]:
+    """Returns the state of each sequence, or None if it is called and has been unused since its `setting`."""
     state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
     state += " FROM pg_get_sequence_data({0})"
     query = " UNION ALL ".join(state.format(string(each.sql_name)) for each in sequences)
-    states = zip(sequences, mirror.connection.rows(query), strict=True)
-    values = [int(last) + counter_of(each).increment * (is_called == "t") for each, (last, is_called) in states]
-    return [min(max(value, -(1 << 63)), (1 << 63) - 1) for value in values]
-
-
-def counter_of(sequence: TableDef) -> Counter:
-    assert isinstance(sequence.detail, Counter), "the entry is a sequence"
-    return sequence.detail
+    return [State(int(last), is_called == "t") if last else None for last, is_called in mirror.connection.rows(query)]

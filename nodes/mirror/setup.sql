@@ -209,16 +209,10 @@ GRANT SELECT ON pg_catalog.txstore_objects TO txstore;
 CREATE FUNCTION pg_catalog.txstore_comment(target text, comment text) RETURNS text STABLE LANGUAGE sql
     RETURN coalesce('; COMMENT ON ' || target || ' IS ' || quote_literal(comment), '');
 
--- Returns the last value that a sequence gave to this session. With CACHE, its own state is ahead of that.
+-- Returns the last value that a sequence gave since DISCARD SEQUENCES, or NULL. With CACHE, its own state is ahead.
 CREATE FUNCTION pg_catalog.txstore_last_value(id regclass) RETURNS int8 STABLE LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    RETURN currval(id); EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN 0;
-END $$;
-
--- Returns whether a sequence has given a value to this session since DISCARD SEQUENCES.
-CREATE FUNCTION pg_catalog.txstore_is_used(id regclass) RETURNS bool STABLE LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    RETURN currval(id) IS NOT NULL; EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN false;
+    RETURN currval(id); EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN NULL;
 END $$;
 
 -- Returns the columns of a table or a composite type, each with its part of the CREATE statement.

@@ -125,13 +125,15 @@ class ForeignKey(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"
 
 
 class Counter(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
-    """Describes a sequence. It gives out `first` until its row exists, and a node takes `cache` values at a time."""
+    """Describes a sequence. `first` and `is_called` are its state until its row exists (sequences.py). A node takes
+    `cache` values at a time."""
 
     first: int
     increment: int
     least: int
     most: int
     cache: int
+    is_called: bool = False
 
 
 class TableDef(msgspec.Struct, array_like=True, frozen=True):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nodes.errors import BadRequest, NotSupported
-from nodes.sql import types
+from nodes.sql import sequences, types
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl import described as make
 from nodes.sql.ddl.described import Column, Described, Shape, TypeNames
@@ -27,10 +27,12 @@ from nodes.sql.schema import (
     Counter,
     TableDef,
 )
+from nodes.sql.sequences import State
 
 Objects = dict[str, Described]  # by their ids in the mirror
 
 _NAMES_OBJECTS = re.compile(r"'::reg(class|type|namespace)\[\]")  # PostgreSQL does not record what such a value needs
+_CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 
 MOST_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
 MOST_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
@@ -51,7 +53,7 @@ class Comparison:
     """`old` and `new` map the mirror's ids to entries. A new entry has the id 0 unless it keeps the rows of an old one.
     `copied` lists the tables whose rows have to move. `counters` is as in `Request`. Raises NotSupported."""
 
-    def __init__(self, trial: Trial, entries: Entries, names: TypeNames, counters: dict[str, int]) -> None:
+    def __init__(self, trial: Trial, entries: Entries, names: TypeNames, counters: dict[str, State]) -> None:
         self.statements, self.before, self.after, self._shard_by = trial
         self.names, self._counters = names, counters
         self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
@@ -173,19 +175,23 @@ class Comparison:
             child, parent = (self._shapes[str(table)] for table in described.tables)
             entry = make.foreign_key(described, child, parent, self.names)
         elif described.kind == SEQUENCE:
-            entry, is_kept = make.entry(described, self._counter(described, old)), described.restart is None
+            is_kept = described.restart is None
+            entry = self._sequence(described, old if is_kept else None)
         else:
             entry = make.entry(described)
         return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and is_kept else entry
 
-    def _counter(self, described: Described, old: TableDef | None) -> Counter:
-        _, increment, _, _, cache = described.counter
+    def _sequence(self, described: Described, old: TableDef | None) -> TableDef:
+        """It continues with the row of `old`."""
+        start, increment, least, most, cache = described.counter
         if abs(increment) > MOST_INCREMENT or cache > MOST_CACHED:
             raise NotSupported(f"a sequence with an INCREMENT over {MOST_INCREMENT} or a CACHE over {MOST_CACHED}")
-        first = self._counters.get(described.name, described.restart)
-        if first is None:
-            first = old.detail.first if old and isinstance(old.detail, Counter) else described.counter[0]
-        return Counter(first, *described.counter[1:])
+        if old and sequences.keeps_only_next(old) and increment != sequences.counter_of(old).increment:
+            raise NotSupported("a new INCREMENT for a sequence from version 0.3.0: add RESTART WITH its next value")
+        new = State(start if described.restart is None else described.restart, False)
+        state = sequences.initial(old) if old else self._counters.get(described.name, new)
+        entry = make.entry(described, Counter(state.last_value, increment, least, most, cache, state.is_called))
+        return replace(entry, columns=old.columns if old else sequences.COLUMNS)
 
 
 def _essence(part: Described) -> tuple[object, ...]:
@@ -214,6 +220,8 @@ def _refuse_unsupported(objects: Objects) -> None:
             raise NotSupported(each.refused)
         if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
+        if any(map(_CHECKS_SEQUENCE.search, [each.script, *(check.sql for check in each.checks)])):
+            raise NotSupported("a sequence function in a CHECK")
         if each.kind in (TABLE, TYPE, DOMAIN) and relations.intersection(each.needed):  # stored values could not follow
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
     if len({each.name for each in objects.values()}) < len(objects):

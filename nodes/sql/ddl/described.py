@@ -21,7 +21,7 @@ from nodes.sql.values import references
 
 MOST_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
 COUNTER_COLUMNS = (ColumnDef("one", BIGINT, True), ColumnDef("next", BIGINT, True))
-"""A sequence has one such row. Entries without rows have the same columns, and never use them."""
+"""Entries without rows have these columns, and never use them. A sequence of version 0.3.0 has one such row."""
 
 _HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
 _UNLESS_NULL = "CASE WHEN num_nulls({}) = 0 THEN 1 END"

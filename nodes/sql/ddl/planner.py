@@ -21,28 +21,33 @@ from nodes.sql.ddl.fragments import NOW, Commit, commit_of
 from nodes.sql.ddl.passes import Pass, Passes
 from nodes.sql.gather.planner import lean
 from nodes.sql.schema import SYSTEM_TABLE, TableDef
+from nodes.sql.sequences import State
 
 
 class Request(msgspec.Struct, array_like=True):
     """Holds the DDL statements of a request. `builder` marks its staged entries, and begins with the time in
-    microseconds after which they are abandoned. `counters` maps new sequences to the values that a pass has left."""
+    microseconds after which they are abandoned. `counters` maps new sequences to the states that a pass has left.
+    `last_values` are those of existing sequences, by id."""
 
     statements: list[str]
     shards: int
     now_us: int
     builder: str
-    counters: dict[str, int] = {}
+    counters: dict[str, State] = {}
     times: TimeSettings = DEFAULT_TIMES
+    last_values: dict[int, int] = {}
 
 
 class SchemaChange(msgspec.Struct, array_like=True):
     """If it `stages`, `commit` only creates the staged entries, and the request is planned again afterwards. Otherwise
-    the `passes` come first, and `commit` completes the change. `changed` has the names of all entries concerned."""
+    the `passes` come first, and `commit` completes the change. `changed` has the names of all entries concerned.
+    If there are `unread` sequences, the request can only be planned with their last values."""
 
     commit: Commit
     changed: list[str]
     stages: bool = False
     passes: list[Pass] = []
+    unread: list[TableDef] = []
 
 
 def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNames) -> SchemaChange:

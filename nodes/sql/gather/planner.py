@@ -108,8 +108,8 @@ class Planner:
         self.plan.sequences += [
             (lean(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
         ]
-        if any(name in _SEQUENCE_STATES for name, _ in calls) and not self.plan.sequences:
-            self.plan.sequences = [(lean(each), 0) for each in loaded if each.kind == SEQUENCE]
+        if any(name in _SEQUENCE_STATES for name, _ in calls):
+            self.plan.sequences[:0] = [(lean(each), 0) for each in loaded if each.kind == SEQUENCE]
 
     def _sequences_of_actions(self) -> list[TableDef]:
         """Returns the sequences from which a foreign key's SET DEFAULT may take values."""
