@@ -87,6 +87,9 @@ class Statement(msgspec.Struct, array_like=True):
     Four fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
     If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
     system catalogs name every object with its schema. `times` says how it reads and shows times.
+
+    `now_us` and `statement_us` are the times at which its transaction and it began. The gateway chooses those that
+    are 0. `session` is a JSON object of what the SQL session's functions show (nodes/mirror/setup.sql).
     """
 
     sql: str
@@ -102,6 +105,9 @@ class Statement(msgspec.Struct, array_like=True):
     gets_time: bool = False
     times: TimeSettings = DEFAULT_TIMES
     is_restore: bool = False
+    now_us: int = 0
+    statement_us: int = 0
+    session: str = ""
 
 
 class Request(msgspec.Struct, array_like=True):

@@ -86,7 +86,10 @@ class OpenTransaction:
             self._sessions.gateway.admit(Request(message.statements, message.timeout_ms))
             self.record.add_statements(message.statements)
             self.last = [Statement(each.sql[:STATEMENT_CHARACTERS]) for each in message.statements[:STATEMENTS_KEPT]]
-            on_ran = partial(self._on_ran, self._around.world.clock_us())
+            begun_us = self._around.world.clock_us()
+            for each in message.statements:
+                each.statement_us = each.statement_us or begun_us // 1000 * 1000  # no later now() may be before it
+            on_ran = partial(self._on_ran, begun_us)
             self._task = Task(
                 self._execution(deadline).in_steps(message.statements, self._now_us, self._on_planned), on_ran
             )

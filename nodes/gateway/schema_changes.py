@@ -53,7 +53,8 @@ class SchemaChanger:
         until = around.clock_ms() + (deadline - around.now + CLEAN_UP_TICKS) * TICK_MS
         builder = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
         texts = [each.sql for each in statements]
-        self._request = Request(texts, around.shards, now_us, builder, times=statements[0].times)
+        first = statements[0]
+        self._request = Request(texts, around.shards, now_us, builder, times=first.times, session=first.session)
         self._has_staged = False
         self._begun: set[int] = set()  # the tables that passes have begun to write
         self._done: list[Pass] = []

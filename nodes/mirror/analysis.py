@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -10,6 +9,8 @@ from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
 from nodes.mirror.connection import Result, string
 from nodes.mirror.filling import setting_times
 from nodes.mirror.mirror import Mirror
+from nodes.mirror.physical import refuse_physical
+from nodes.mirror.rewriting import time_literals, with_calls
 from nodes.requests import DEFAULT_TIMES, Column
 from nodes.sql import text, tree
 from nodes.sql.fast.expressions import Untranslatable
@@ -30,28 +31,33 @@ _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # so begin the types' names
-_TODAY = re.compile(r"'\W*(now|today|tomorrow|yesterday)\b", re.I)  # PostgreSQL reads the clock for such a literal
 
 
-def analyse(mirror: Mirror, key: Key) -> Plan:
-    """Returns the plan for the mirror's catalog. Raises PostgreSQL's error, or NotSupported."""
+def analyse(mirror: Mirror, key: Key, now_us: int = 0) -> Plan:
+    """Returns the plan for the mirror's catalog. Raises PostgreSQL's error, or NotSupported. `now_us` is the time
+    that the literal 'now' stands for."""
     sql, style, in_pages, mirror.times = key
     try:
-        return _analyse(mirror, sql, style, in_pages)
+        return _analyse(mirror, sql, style, in_pages, now_us)
     finally:
         mirror.times = DEFAULT_TIMES
 
 
-def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool) -> Plan:
+def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
     given = text.read(sql, style)
     if given.kind != text.QUERY:
         listed = _constraints(mirror, given) if given.kind == text.CONSTRAINTS else None
         return Plan(given.kind, normalized(sql), constraints=listed, is_reusable=listed is None)
+    given = with_calls(mirror.connection, given)
     with positioned(given):
         loaded = mirror.wanted(text.mentioned(given.sql))
         mirror.load(loaded)
         plan, query = _describe(mirror, given.sql)
-    plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not _TODAY.search(sql)
+    refuse_physical(mirror, query)
+    if literals := time_literals(given.sql, query, now_us, mirror.times.zone):
+        given = given.edited(literals)
+        plan, query = _describe(mirror, given.sql)
+    plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not literals
     table = _plan_fast(mirror, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(mirror, plan):
         plan.fast = None

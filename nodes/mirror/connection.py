@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import itertools
 import mmap
+import re
 import select
 import time
 from collections.abc import Iterator, Sequence
@@ -32,6 +33,8 @@ Cells = list[list[bytes | None]]
 _CLASSES: dict[str, type[StoreError]] = {
     "0A": NotSupported, "23": ConstraintViolation, "44": ConstraintViolation, "53": TooLarge, "54": TooLarge,
 }  # fmt: skip
+# setup.sql denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
+_DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
 _DETAILS = {
     "more": DiagnosticField.MESSAGE_DETAIL,
     "hint": DiagnosticField.MESSAGE_HINT,
@@ -177,6 +180,8 @@ def _error_of(result: Result) -> StoreError:
         detail["position"] = int(position)
     if message.endswith(": File too large") and sqlstate == "XX000":
         return TooLarge("this statement writes too many rows at once: split it into several statements")
+    if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
+        return NotSupported(f"the function {denied[1]} in this statement, or in a view that it reads; see docs/sql.md")
     if sqlstate == "53100":
         return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
     if sqlstate[:2] in ("57", "58", ""):

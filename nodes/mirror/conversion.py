@@ -71,7 +71,7 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
     def _fill_and_change(self, mirror: Mirror, stored: list[Row]) -> None:
         over, connection = self.over, mirror.connection
         started = starting(self.request, load_concerned(mirror, words_of(self.request)))
-        clock = filling.clock(self.request.now_us)
+        clock = filling.clock(self.request.now_us, self.request.session)
         connection.run(f"BEGIN; {started}; CALL txstore_distrust(); {clock}")
         older_rules = self._older_rules(mirror)
         if over.names is None:

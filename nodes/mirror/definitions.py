@@ -14,6 +14,7 @@ from nodes.mirror.connection import string
 from nodes.mirror.evaluation import setting
 from nodes.mirror.filling import clock, reset_times, setting_times
 from nodes.mirror.mirror import Mirror, Objects
+from nodes.mirror.rewriting import with_calls
 from nodes.mirror.work import with_mirror
 from nodes.requests import DEFAULT_TIMES, TimeSettings
 from nodes.sql import text
@@ -66,7 +67,7 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
         known = objects = mirror.objects()
         # A table of version 0.2.0 has no entry for the index of its primary key.
         ids = [id for id, each in known.items() if each.name in names or (each.kind == INDEX and each.table in names)]
-        mirror.connection.run(f"BEGIN; {clock(self.request.now_us)}; {started}")
+        mirror.connection.run(f"BEGIN; {clock(self.request.now_us, self.request.session)}; {started}")
         before, shard_by = _describe(mirror, known, ids), dict[str, tuple[str, ...]]()
         for number, sql in enumerate(self.request.statements):
             given = run_ddl(mirror, number, sql, self.request.times)
@@ -107,7 +108,7 @@ def _affected(entries: Entries, truncates: bool, entry: TableDef) -> list[TableD
 
 def run_ddl(mirror: Mirror, number: int, sql: str, times: TimeSettings) -> text.Text:
     try:
-        given = text.read(sql, text.NUMBERED)
+        given = with_calls(mirror.connection, text.read(sql, text.NUMBERED))
         if times != DEFAULT_TIMES:
             mirror.connection.send(setting_times(times))
         with positioned(given):

@@ -210,7 +210,8 @@ class _Evaluation:
         script += [filling.selection(each.table, each.indexes) for each in self._written]
         if suspends and not work.call.is_restore:
             script.append(filling.resuming([plan.tables[at].table for at in plan.written], plan.resolves_conflicts))
-        script += [filling.clock(work.call.values[-1]), f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
+        script += [filling.clock(work.call.values[-1], work.call.session, work.call.statement_us)]
+        script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
         script += [setting([sequence for sequence, _ in plan.sequences], work.counters)] if plan.sequences else []
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
         script += [filling.setting_times(plan.times)]

@@ -39,9 +39,11 @@ class Found(NamedTuple):
         ]
 
 
-def clock(now_us: int) -> str:
-    """Returns the statement that sets the time which `now()` shows."""
-    return f"SET LOCAL txstore.now = '{moments.moment_to_text(now_us)}'"
+def clock(now_us: int, session: str, statement_us: int = 0) -> str:
+    """Returns the statements that set what the functions for the clock and the session show (setup.sql)."""
+    now, statement = (moments.moment_to_text(each) for each in (now_us, max(now_us, statement_us)))
+    times = f"SET LOCAL txstore.now = '{now}'; SET LOCAL txstore.statement_time = '{statement}'"
+    return f"{times}; SET LOCAL txstore.session = {string(session or '{}')}"
 
 
 def setting_times(times: TimeSettings) -> str:

@@ -18,19 +18,22 @@ from typing import NamedTuple
 import xxhash
 
 from nodes.mirror.connection import Connection, string
+from nodes.mirror.rewriting import script_with_calls, script_with_keywords
 from nodes.requests import DEFAULT_TIMES, FIRST_TYPE_ID
 from nodes.sql import types
 from nodes.sql.catalog import Entries, closure
 from nodes.sql.ddl.described import name_in_catalog
 from nodes.sql.prepare import KEPT
-from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TYPE, TableDef
+from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TYPE, VIEW, TableDef
 
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 LOADED_AT_ONCE = 100  # a transaction of PostgreSQL can lock only so many tables
 MOST_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MOST_DEAD_ENTRIES = 300
 
-_SEES_CATALOGS = re.compile(r"pg_(?!sleep)\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description")
+_SEES_CATALOGS = re.compile(
+    r"\bpg_(?!sleep)\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description"
+)
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
 
 
@@ -119,11 +122,12 @@ class Mirror:
 
     def wanted(self, words: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these words may refer to."""
-        if self.sees_catalogs(words):
+        named = self.with_needs(self.entries.mentioned(words))
+        if self.sees_catalogs(words) or any(map(_sees_catalogs, named)):
             found = [entry for entry in self.entries.named.values() if not entry.builder]
             hidden = {each.name for each in found if self._is_for_tools and each.name.startswith(KEPT)} - words
             return [each for each in found if each.name not in hidden]
-        return self.with_needs(self.entries.mentioned(words))
+        return named
 
     def sees_catalogs(self, words: set[str]) -> bool:
         return any(map(_SEES_CATALOGS.fullmatch, words))
@@ -156,7 +160,8 @@ class Mirror:
         rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
         disarm = ["CALL txstore_disarm()"] if has_checks else []
-        self._commit([*map(_script, entries), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
+        scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(_script, entries))
+        self._commit([*scripts, *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
         self._held |= held
 
     def _commit(self, statements: list[str]) -> None:
@@ -251,6 +256,11 @@ _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, e <> t.oid, format_type(e, NULL)
     JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
     WHERE given.oid = """
+
+
+def _sees_catalogs(entry: TableDef) -> bool:
+    """Returns whether a view or a default may look at objects that it does not depend on."""
+    return bool(_SEES_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
 
 
 def _script(entry: TableDef) -> str:

@@ -5,32 +5,149 @@
 CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
 GRANT CREATE ON SCHEMA public TO txstore;
 
+-- Puts a function with this body in the place of a built-in one, which gets the prefix txstore_real_. Changing the
+-- built-in one would have no effect, because PostgreSQL finds its code by its id.
+CREATE PROCEDURE pg_catalog.txstore_replace(target regprocedure, body text) LANGUAGE plpgsql AS $$
+DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target); BEGIN
+    EXECUTE format('ALTER FUNCTION %1$s STABLE; ALTER FUNCTION %1$s RENAME TO %2$I', target, 'txstore_real_' || name);
+    EXECUTE format('CREATE FUNCTION pg_catalog.%I(%s) RETURNS %s STABLE STRICT LANGUAGE plpgsql AS %L',
+        name, pg_get_function_arguments(target), pg_get_function_result(target), 'BEGIN ' || body || '; END');
+END $$;
+
+-- Sizes and row counts are unknown. Tools ask for them when they list tables, and physical.py refuses other uses.
+DO $$ DECLARE each regprocedure; BEGIN
+    FOR each IN SELECT oid FROM pg_proc
+        WHERE proname ~ '^pg_(((total_)?relation|table|indexes|database|tablespace)_size|stat_get_live_tuples)$'
+    LOOP CALL txstore_replace(each, 'RETURN NULL'); END LOOP;
+END $$;
+
 -- These functions could run hidden statements, change the session, affect other sessions, or keep state in the server.
+-- The second group would describe this server instead of the store. connection.py reports both as not supported.
 DO $$ DECLARE each regprocedure; BEGIN
     FOR each IN SELECT oid FROM pg_proc WHERE proname ~ ('^(set_config|currval|lastval|lo_.*|loread|lowrite|ts_stat'
         '|ts_rewrite|(query|table|cursor|schema|database)_to_xml.*|pg_(try_)?advisory_.*|pg_notify|pg_export_snapshot'
         '|pg_(cancel|terminate)_backend|pg_logical_.*|pg_(restore|clear)_attribute_stats|pg_restore_relation_stats'
-        '|brin_.*summarize.*|gin_clean_pending_list|pg_stat_get_(backend_)?activity|pg_nextoid)$')
+        '|brin_.*summarize.*|gin_clean_pending_list|pg_nextoid|setseed)$')
+        OR oid = 'age(xid)'::regprocedure OR provolatile <> 'i' AND proname ~ ('^(txid_.*|mxid_age|pg_current_.*'
+        '|pg_xact_.*|pg_last_committed_xact|pg_get_multixact_members|pg_stat_(?!get_live_tuples).*|pg_lock_status'
+        '|.*_blocking_pids|pg_isolation_.*|inet_(client|server)_.*|system_user|current_query|currtid2|pg_control_.*'
+        '|pg_(postmaster_start|conf_load)_time|pg_listening_channels|pg_notification_queue_usage|.*_wal_summar.*'
+        '|pg_relation_file.*|pg_filenode_relation|pg_column_(compression|toast_chunk_id)|pg_get_loaded_modules'
+        '|pg_tablespace_databases|.*_replication_slot(_advance)?)$')
     LOOP EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', each); END LOOP;
+END $$;
+
+-- Returns whether a setting of this server holds for the store too.
+CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTABLE LANGUAGE sql
+    RETURN name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
+        '|integer_datetimes|in_hot_standby|is_superuser|lc_.*|timezone.*|(date|interval)style|search_path|bytea_output'
+        '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
+        '|quote_all_identifiers|xml.*|password_encryption|role|session_replication_role|txstore\..*)$');
+
+-- The client's session comes with each statement. It is NULL while PostgreSQL plans, and while rows are filled in.
+CREATE FUNCTION pg_catalog.txstore_session() RETURNS json STABLE LANGUAGE sql
+    RETURN nullif(current_setting('txstore.session', true), '')::json;
+
+CREATE FUNCTION pg_catalog.txstore_fact(key text, asker text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
+    IF txstore_session() -> key IS NULL AND txstore_session() IS NOT NULL THEN
+        RAISE feature_not_supported USING MESSAGE = asker || ' outside a session of PostgreSQL''s protocol';
+    END IF;
+    RETURN txstore_session() ->> key;
+END $$;
+
+-- The role txstore owns all objects. One of these two stands for the client's user.
+CREATE ROLE txstore_writer LOGIN IN ROLE txstore;
+CREATE ROLE txstore_reader LOGIN IN ROLE pg_read_all_data;
+CREATE FUNCTION pg_catalog.txstore_role() RETURNS name STABLE LANGUAGE sql
+    RETURN coalesce('txstore_' || (txstore_session() ->> 'role'), 'txstore')::name;
+
+DO $$ DECLARE name text; each record; arguments text[]; BEGIN
+    CALL txstore_replace('current_database()', $b$RETURN 'txstore'$b$);
+    CALL txstore_replace('pg_backend_pid()', $b$RETURN txstore_fact('pid', 'pg_backend_pid')$b$);
+    CALL txstore_replace('pg_client_encoding()', $b$RETURN current_setting('client_encoding')$b$);
+    FOREACH name IN ARRAY '{current_user, session_user, getpgusername}'::text[] LOOP
+        CALL txstore_replace(format('%I()', name)::regprocedure, format($b$RETURN txstore_fact('user', %L)$b$, name));
+    END LOOP;
+    FOREACH name IN ARRAY '{pg_cursor, pg_prepared_statement}'::text[] LOOP
+        CALL txstore_replace(format('%I()', name)::regprocedure, format($b$RAISE feature_not_supported
+            USING MESSAGE = '%ss, unless a SELECT in an SQL session names it'$b$, name));
+    END LOOP;
+    CALL txstore_replace('pg_available_extensions()', 'RETURN');
+    CALL txstore_replace('pg_available_extension_versions()', 'RETURN');
+    CALL txstore_replace('current_setting(text)', 'RETURN current_setting($1, false)');
+    CALL txstore_replace('current_setting(text, bool)', $b$
+        IF txstore_session() -> 'settings' -> lower($1) IS NOT NULL THEN
+            RETURN txstore_session() -> 'settings' ->> lower($1);
+        ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) OR txstore_real_current_setting($1, $2) IS NULL THEN
+            RETURN txstore_real_current_setting($1, $2);
+        END IF;
+        RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/sql.md', $1)$b$);
+    CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY SELECT shown.*
+        FROM txstore_real_pg_show_all_settings() AS s, json_extract_path_text(txstore_session(), 'settings', lower(s.name))
+            AS own, json_populate_record(ROW(s.*)::pg_settings, json_build_object('setting', CASE
+                WHEN own ~ '^\d+ *[a-z]+$' AND s.unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
+                WHEN own ~ '^\d+ *.B$' AND s.unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
+                ELSE coalesce(own, s.setting) END)) AS shown
+        WHERE own IS NOT NULL OR txstore_shares_setting(s.name)$b$);
+    -- The functions that check privileges take the names of the client's user and of its database.
+    FOR each IN SELECT oid, proname, proargtypes, pronargs, pronargs = min(pronargs) OVER (PARTITION BY proname) AS is_own
+        FROM pg_proc WHERE proname ~ '^(has_.*_privilege|pg_has_role)$'
+    LOOP
+        arguments := ARRAY(SELECT format(CASE
+            WHEN type = 'name'::regtype
+                THEN $b$CASE $%1$s WHEN txstore_session() ->> 'user' THEN txstore_role() ELSE $%1$s END$b$
+            WHEN type = 'text'::regtype AND each.proname ~ 'database'
+                THEN $b$coalesce(nullif($%s, 'txstore'), txstore_real_current_database()::text)$b$
+            ELSE '$%s' END, n) FROM unnest(each.proargtypes) WITH ORDINALITY AS a (type, n));
+        CALL txstore_replace(each.oid, format('RETURN txstore_real_%s(%s%s)', each.proname,
+            CASE WHEN each.is_own THEN 'txstore_role(), ' END, array_to_string(arguments, ', ')));
+    END LOOP;
+END $$;
+CREATE FUNCTION pg_catalog."user"() RETURNS name STABLE LANGUAGE sql RETURN "current_user"();
+CREATE FUNCTION pg_catalog."current_role"() RETURNS name STABLE LANGUAGE sql RETURN "current_user"();
+CREATE FUNCTION pg_catalog."current_catalog"() RETURNS name STABLE LANGUAGE sql RETURN current_database();
+
+-- The catalogs show one database and the client's user, and the system's views use the new functions.
+ALTER TABLE pg_database RENAME TO txstore_real_pg_database;
+CREATE VIEW pg_catalog.pg_database AS SELECT shown.*, d.tableoid
+    FROM txstore_real_pg_database AS d, json_populate_record(d, '{"datname": "txstore"}') AS shown
+    WHERE d.datname = txstore_real_current_database();
+GRANT SELECT ON pg_catalog.pg_database TO PUBLIC;
+CREATE VIEW pg_catalog.txstore_roles AS SELECT * FROM pg_authid WHERE rolname !~ '^txstore_'
+    UNION ALL SELECT shown.* FROM pg_authid AS a, json_extract_path_text(txstore_session(), 'user') AS own,
+        json_populate_record(a, json_build_object('rolname', own)) AS shown
+    WHERE a.rolname = txstore_role() AND own NOT IN (SELECT rolname FROM pg_authid);
+DO $$ DECLARE view regclass; old text; new text; BEGIN
+    FOR view, old IN SELECT oid, pg_get_viewdef(oid) FROM pg_class WHERE relkind = 'v' AND relname <> 'pg_database' LOOP
+        new := CASE WHEN view::text IN ('pg_roles', 'pg_shadow') THEN replace(old, 'pg_authid', 'txstore_roles')
+            ELSE regexp_replace(old, 'txstore_real_(?!has_|pg_has_)', '', 'g') END;
+        CONTINUE WHEN new = old;
+        EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', (pg_identify_object('pg_class'::regclass, view, 0)).identity, new);
+    END LOOP;
 END $$;
 
 -- The clock shows the time of txstore's transaction. It is NULL while stored rows are filled in, so that a CHECK which
 -- they once passed cannot refuse them now.
 DO $$ DECLARE name text; type text; BEGIN
-    FOREACH name IN ARRAY '{now, transaction_timestamp, statement_timestamp}'::text[] LOOP
+    FOREACH name IN ARRAY '{now, transaction_timestamp}'::text[] LOOP
         EXECUTE format('ALTER FUNCTION %I RENAME TO %I', name, 'txstore_real_' || name);
     END LOOP;
     FOR name, type IN VALUES ('now', 'timestamptz'), ('transaction_timestamp', 'timestamptz'),
-        ('statement_timestamp', 'timestamptz'), ('current_timestamp', 'timestamptz'), ('current_date', 'date'),
+        ('current_timestamp', 'timestamptz'), ('current_date', 'date'),
         ('current_time', 'timetz'), ('localtimestamp', 'timestamp'), ('localtime', 'time')
     LOOP
         EXECUTE format($f$CREATE FUNCTION pg_catalog.%I() RETURNS %s STABLE LANGUAGE plpgsql AS
-            'BEGIN RETURN nullif(current_setting(''txstore.now'', true), '''')::timestamptz; END'$f$, name, type);
+            'BEGIN RETURN nullif(txstore_real_current_setting(''txstore.now'', true), '''')::timestamptz; END'$f$, name, type);
         CONTINUE WHEN name !~ '^(current_time|localtime)';
         EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(int) RETURNS %2$s STABLE LANGUAGE sql RETURN %2$I(%1$I(), $1)',
             name, type);
     END LOOP;
 END $$;
+CALL txstore_replace('statement_timestamp()',
+    $$RETURN CASE WHEN now() IS NOT NULL THEN txstore_real_current_setting('txstore.statement_time')::timestamptz END$$);
+CALL txstore_replace('age(timestamp)', 'RETURN age(now()::date::timestamp, $1)');
+CALL txstore_replace('age(timestamptz)', 'RETURN age(now()::date::timestamptz, $1)');
+DROP PROCEDURE txstore_replace;
 
 CREATE TABLE pg_catalog.txstore_held (name text PRIMARY KEY, held jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_held OWNER TO txstore;
@@ -40,11 +157,11 @@ ALTER TABLE pg_catalog.txstore_held OWNER TO txstore;
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
     PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
-        WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename = 'txstore';
+        WHERE datname = current_database() AND pid <> txstore_real_pg_backend_pid() AND usename = 'txstore';
     PERFORM pg_advisory_lock(0);
     IF NOT has_database_privilege('txstore', current_database(), 'CREATE') THEN
         EXECUTE format('GRANT CREATE ON DATABASE %1$I TO txstore; REVOKE TEMPORARY ON DATABASE %1$I FROM PUBLIC',
-            current_database());
+            txstore_real_current_database());
     END IF;
     is_claimed := true;
 EXCEPTION WHEN lock_not_available THEN is_claimed := false;
@@ -174,7 +291,7 @@ CREATE PROCEDURE pg_catalog.txstore_shrink(target regclass) LANGUAGE plpgsql AS 
     FOR each IN SELECT target WHERE target IS NOT NULL
         UNION ALL SELECT oid FROM pg_class WHERE target IS NULL AND oid >= 16384 AND relkind = 'r'
     LOOP
-        IF pg_total_relation_size(each) > 8 << 20 THEN EXECUTE format('TRUNCATE %s CASCADE', each); END IF;
+        IF txstore_real_pg_total_relation_size(each) > 8 << 20 THEN EXECUTE format('TRUNCATE %s CASCADE', each); END IF;
     END LOOP;
 END $$;
 

@@ -150,7 +150,8 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             if key in firsts:
                 like[number], binder = firsts[key]
                 return binder
-            binder = with_mirror(evaluator, self.past, lambda mirror: _binder(mirror, key))
+            now_us = self.statements[number].now_us or self.now_us
+            binder = with_mirror(evaluator, self.past, lambda mirror: _binder(mirror, key, now_us))
             firsts[key], encoded = (number, binder), msgspec.msgpack.encode(binder.plan)
             planned += len(encoded)
             if planned > MOST_PLANNED_BYTES and number:
@@ -185,9 +186,9 @@ class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
         process.connected()
 
 
-def _binder(mirror: Mirror, key: Any) -> Binder:
+def _binder(mirror: Mirror, key: Any, now_us: int) -> Binder:
     binder = process.plans.get(key, mirror.entries)
     if binder is None:
-        binder = Binder(analyse(mirror, key))
+        binder = Binder(analyse(mirror, key, now_us))
         process.plans.put(key, binder, len(msgspec.msgpack.encode(binder.plan)))
     return binder

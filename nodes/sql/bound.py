@@ -33,13 +33,15 @@ class Merge(msgspec.Struct, array_like=True):
 
 class Call(msgspec.Struct, array_like=True):
     """Holds a gathered statement with the `values` of its parameters, followed by the transaction's time. `entries` are
-    as in `Plan`. With a `page`, only that part of its result is wanted."""
+    as in `Plan`. With a `page`, only that part of its result is wanted. The other fields are as in `Statement`."""
 
     plan: Gathered
     values: list[Any]
     entries: list[tuple[str, int, int]]
     page: Page | None = None
     is_restore: bool = False  # see `Statement`
+    statement_us: int = 0
+    session: str = ""
 
 
 class Bound(msgspec.Struct, array_like=True):

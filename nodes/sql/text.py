@@ -1,8 +1,7 @@
 """Turns a client's text into the one that PostgreSQL gets, and finds out what kind of statement it is.
 
 It only splits the text into tokens. It numbers `?` and `:name` parameters, and removes what PostgreSQL must not see:
-EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED. CURRENT_TIMESTAMP and its relatives become calls, which give the
-transaction's time.
+EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ from typing import NamedTuple
 
 from nodes.errors import BadRequest, NotSupported, TooLarge
 from nodes.requests import Params
+from nodes.sql import commands
 from nodes.sql.types import check_text
 from nodes.tokens import Token, name, tokens_of
 
@@ -22,34 +22,39 @@ QUERY, DDL, CONSTRAINTS = "query", "ddl", "constraints"
 
 _WORD = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
 _NUMBERED = re.compile(r"\$[0-9]+")
-_CLOCKS = frozenset(("current_timestamp", "current_date", "current_time", "localtimestamp", "localtime"))
-_PRECISION = re.compile(r"\( [0-9]\w* \) ?")
 _DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
-)
-_OTHER_STATEMENTS = re.compile(
-    "abort|alter|analy[sz]e|begin|call|checkpoint|close|cluster|commit|copy|create|deallocate|declare|discard|do|drop"
-    "|end|execute|explain|fetch|grant|import|listen|load|lock|move|notify|prepare|reassign|refresh|reindex|release"
-    "|reset|revoke|rollback|savepoint|security|set|show|start|unlisten|vacuum|comment|truncate"
 )
 _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"])
 
 
 class Text(NamedTuple):
     """`sql` is for PostgreSQL. `names` lists the `:name` parameters by first use, and is None for positional ones.
-    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo the changes of length."""
+    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo the changes of length,
+    for each round of edits."""
 
     sql: str
     kind: str
     names: list[str] | None = None
     listed: tuple[str, ...] | None = None
     is_explained: bool = False
-    shifts: tuple[tuple[int, int], ...] = ()
+    shifts: tuple[list[tuple[int, int]], ...] = ()
 
     def position(self, position: int) -> int:
         """Converts a position in `sql` to the one in the client's text."""
-        return position - sum(grown for start, grown in self.shifts if start < position - 1)
+        for shifts in reversed(self.shifts):
+            position -= sum(grown for start, grown in shifts if start < position - 1)
+        return position
+
+    def edited(self, edits: list[tuple[Token, str]]) -> Text:
+        """Replaces these tokens of `sql`."""
+        pieces, shifts, end, grown = [], [], 0, 0
+        for token, new in sorted(edits, key=lambda edit: edit[0].start):
+            pieces += [self.sql[end : token.start], new]
+            shifts.append((token.start + grown if new else -1, len(new) - (token.end - token.start)))
+            end, grown = token.end, grown + shifts[-1][1]
+        return self._replace(sql="".join(pieces) + self.sql[end:], shifts=(*self.shifts, shifts))
 
 
 def style_of(params: Params) -> int:
@@ -74,13 +79,7 @@ def read(sql: str, style: int) -> Text:
         listed = _remove_own_clauses(tokens, edits)
     else:
         names = _number_parameters(sql, tokens, style, edits)
-    _call_clocks(tokens, edits)
-    pieces, shifts, end, grown = [], [], 0, 0
-    for token, new in sorted(edits, key=lambda edit: edit[0].start):
-        pieces += [sql[end : token.start], new]
-        shifts.append((token.start + grown if new else -1, len(new) - (token.end - token.start)))
-        end, grown = token.end, grown + shifts[-1][1]
-    return Text("".join(pieces) + sql[end:], kind, names, listed, bool(skipped), tuple(shifts))
+    return Text(sql, kind, names, listed, bool(skipped)).edited(edits)
 
 
 def mentioned(sql: str) -> set[str]:
@@ -118,6 +117,8 @@ def _one_statement(tokens: list[Token]) -> list[Token]:
     if not tokens:
         raise BadRequest("the statement is empty", sqlstate="42601")
     if any(token.word == ";" for token in tokens):
+        if tokens[0].word == "create":
+            _kind(tokens, False)  # this names a function or a rule, whose body may have several statements
         raise NotSupported("several statements in one text: send them as a list")
     return tokens
 
@@ -141,9 +142,8 @@ def _kind(tokens: list[Token], is_explained: bool) -> str:
         return DDL
     if head.startswith("set constraints ") and tokens[-1].word in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS
-    if _OTHER_STATEMENTS.fullmatch(tokens[0].word):
-        words = [token.word for token in tokens[: 2 if tokens[0].word in ("create", "alter", "drop") else 1]]
-        raise NotSupported(f"{' '.join(words).upper():.40} as a statement; docs/sql.md lists the supported ones")
+    if command := commands.name_of(head):
+        raise NotSupported(f"{'EXPLAIN ' * is_explained}{command} as a statement; docs/sql.md lists the supported ones")
     return QUERY
 
 
@@ -166,16 +166,6 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
     return list(numbers) if style == NAMED and numbers else None
 
 
-def _call_clocks(tokens: list[Token], edits: list[tuple[Token, str]]) -> None:
-    """A call allows more than the keyword does. So a malformed use stays, and gets PostgreSQL's syntax error."""
-    for at, token in enumerate(tokens):
-        if token.word in _CLOCKS and tokens[at - 1].word not in ("as", "."):
-            following = " ".join([each.word for each in tokens[at + 1 : at + 5]])
-            precision = None if token.word == "current_date" else _PRECISION.match(following)
-            if not following.startswith(("(", "'"), precision.end() if precision else 0):
-                edits.append((token, f'"{token.word}"' + ("" if precision else "()")))
-
-
 def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
     """Returns the columns of SHARD BY. No index blocks writers, so CONCURRENTLY makes no difference."""
     words = [token.word for token in tokens]
@@ -183,6 +173,8 @@ def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> 
         raise NotSupported("CREATE TABLE AS: create the table, and then use INSERT … SELECT")
     if words[:2] == ["create", "schema"] and {"create", "grant"} & set(words[2:]):
         raise NotSupported("statements within CREATE SCHEMA: send them as a list")
+    if words[:2] == ["create", "schema"] and words[-3:-1] in (["schema", "authorization"], ["exists", "authorization"]):
+        raise NotSupported("CREATE SCHEMA AUTHORIZATION: name the schema")
     edits += [(tokens[at], "") for at in (2, 3) if words[at - 1 : at + 1] == ["index", "concurrently"]]
     for at in range(len(words) if words[:2] == ["create", "table"] else 0):
         if words[at : at + 3] == [")", "shard", "by"]:

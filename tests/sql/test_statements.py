@@ -78,7 +78,7 @@ ERRORS = {
     "DROP TABLE txstore_tables": "42501",
     "SELECT name FROM txstore_tables FOR UPDATE": "42501",
     "DELETE FROM pg_catalog.txstore_held": "42501",
-    "SELECT set_config('search_path', '', false)": "42501",
+    "SELECT set_config('search_path', '', false)": "0A000",
     "SELECT pg_read_file('PG_VERSION')": "42501",
     "": "42601",
     "START TRANSACTION": "0A000",

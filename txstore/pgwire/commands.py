@@ -46,6 +46,7 @@ _STRING = re.compile(
 )
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
+_SETTINGS = re.compile("current_setting|pg_settings|pg_show_all_settings|pg_client_encoding", re.I)
 
 
 class Command(NamedTuple):
@@ -62,6 +63,7 @@ class Command(NamedTuple):
     returns_rows: bool = False
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
+    reads_settings: bool = False
 
     @property
     def count(self) -> int:
@@ -141,7 +143,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
     found = Command(sql, offset + start, kind, tag, marks, own if keeps else (), reads_catalogs, returns_rows)
     if found.count > MOST_PARAMETERS:
         raise refusal("42P02", f"there is no parameter ${found.count}")
-    return found
+    return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found
 
 
 def _long_command(text: str, tokens: Sequence[Token]) -> Command:

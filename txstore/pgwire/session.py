@@ -36,7 +36,7 @@ class Session:
     def __init__(self, user: User, number: int, channel: Channel, client: Callable[[], Cluster], hub: Hub) -> None:
         self.user, self.number, self.channel = user, number, channel
         channel.turns = user.turns
-        self.settings = Settings(user.account.name)
+        self.settings = Settings(user.account.name, number)
         locks = advisory.Locks(user, client, self._on_lock_lost)
         self.transactions = Transactions(
             user, self.settings, client, locks, lambda *it: channel.send(messages.notice(*it))
@@ -216,6 +216,8 @@ class Session:
     async def show(self, name: str, may_miss: bool = False) -> str | None:
         if name == "transaction_read_only":
             return "on" if self.transactions.enter().is_read_only else "off"
+        if name == "all":
+            raise NotSupported("SHOW ALL: read pg_settings")
         if name == "txstore.transaction":
             block = self.transactions.block
             return "" if block is None or block.open is None else block.open.id

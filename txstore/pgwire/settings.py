@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
 
@@ -128,9 +129,11 @@ Saved = tuple[dict[str, str], dict[str, str]]
 
 class Settings:
     """Names are in lower case. `facts` are settings that the client cannot change. `times` and `encoding` follow from
-    the settings, and are kept because every statement needs them."""
+    the settings, and are kept because every statement needs them. So are the `identities`, which are the
+    `Statement.session` of a reader and of a writer."""
 
-    def __init__(self, user: str) -> None:
+    def __init__(self, user: str, pid: int) -> None:
+        self.identities = [json.dumps({"user": user, "pid": pid, "role": role}) for role in ("reader", "writer")]
         self.facts = {"session_authorization": user, LAST_TRANSACTION: ""}
         self._initial: dict[str, str] = {}
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
@@ -152,6 +155,12 @@ class Settings:
             if name in values:
                 return values[name]
         return _SETTABLE[name][0]
+
+    def with_all(self, identity: str, is_read_only: bool) -> str:
+        """Adds all settings to one of the `identities`."""
+        values = {name: self[name] for name in (*_SETTABLE, *_FIXED, *self.facts)}
+        values["transaction_read_only"] = "on" if is_read_only else "off"
+        return json.dumps(json.loads(identity) | {"settings": values})
 
     def start_with(self, name: str, text: str) -> None:
         """Sets the value to which RESET returns."""

@@ -35,6 +35,7 @@ class Request(msgspec.Struct, array_like=True):
     builder: str
     counters: dict[str, State] = {}
     times: TimeSettings = DEFAULT_TIMES
+    session: str = ""  # as in `Statement`
     last_values: dict[int, int] = {}
 
 

@@ -11,6 +11,11 @@ from nodes.errors import StoreError
 from txstore.pgwire.settings import Saved
 
 
+def clock_us() -> int:
+    """Returns the time in whole milliseconds, as the gateways have it."""
+    return time.time_ns() // 1_000_000 * 1_000
+
+
 class Order(NamedTuple):
     """A LISTEN, UNLISTEN or NOTIFY waits for the commit. `size` counts its bytes and those of all earlier ones."""
 
@@ -47,6 +52,7 @@ class Block:
     snapshot: int = 0
     object_ids: str = ""  # their checksum, once a query of the snapshot's catalogs has used some
     commit_ts: int = 0
+    now_us: int = field(default_factory=clock_us)
     open: Transaction | None = None
     loss: StoreError | None = None
     savepoints: list[Savepoint] = field(default_factory=list)

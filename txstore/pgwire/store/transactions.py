@@ -26,7 +26,7 @@ from txstore.pgwire.errors import refusal
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.statements.advisory import Locks
 from txstore.pgwire.store import fetching, object_ids
-from txstore.pgwire.store.blocks import Block, Savepoint
+from txstore.pgwire.store.blocks import Block, Savepoint, clock_us
 from txstore.pgwire.store.interrupts import Interrupts
 from txstore.pgwire.store.rows import Rows
 from txstore.pgwire.users import User
@@ -71,12 +71,12 @@ class Transactions:
     async def run(self, command: Command, params: Params, is_alone: bool) -> Rows:
         """`is_alone` is as in `Portal`."""
         self._user.require_room()
-        statement = self._statement(command, params)
         if command.kind == DDL:
             return (await self.run_together([command], is_alone))[0]
         if command.kind == WRITE:
             self.refuse_if_read_only(command)
         block = None if is_alone and not self.has_begun else self.enter()
+        statement = self._statement(command, params)
         if command.may_read_catalogs and (described := await self.describe(command)).description.reads_catalogs:
             return fetching.rows_of(command, await self._read_catalogs(block, command, statement, described))
         if block is not None and not block.is_read_only:
@@ -127,7 +127,17 @@ class Transactions:
         return [fetching.rows_of(command, result) for command, result in zip(commands, results, strict=True)]
 
     def _statement(self, command: Command, params: Params) -> Statement:
-        return Statement(command.sql, [*params, *command.literals], as_text=True, times=self._settings.times)
+        """A block may consist of several requests, so it keeps the time of its transaction itself."""
+        settings, block = self._settings, self.block
+        statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
+        statement.session = settings.identities[self._user.account.may_write]
+        if command.reads_settings:
+            is_read_only = block.is_read_only if block and self.has_begun else self._is_read_only()
+            statement.session = settings.with_all(statement.session, is_read_only)
+        if block is not None:
+            statement.now_us = block.now_us
+            statement.statement_us = clock_us() if block.is_explicit else block.now_us
+        return statement
 
     @property
     def has_begun(self) -> bool:

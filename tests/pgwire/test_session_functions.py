@@ -1,0 +1,53 @@
+"""Functions and views describe the client's session, in whatever statement they appear."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg
+import pytest
+
+from tests.pgwire.test_tools import run
+from tests.support.sql_server import SqlServer
+
+
+def test_defaults_checks_and_views_know_the_session(connection: psycopg.Connection[Any]) -> None:
+    connection.execute("CREATE TABLE audit (who text DEFAULT current_user CHECK (who = user), pid int)")
+    connection.execute("CREATE VIEW mine AS SELECT *, current_catalog FROM audit WHERE who = session_user")
+    connection.execute("INSERT INTO audit (pid) VALUES (pg_backend_pid())")
+    assert connection.execute("TABLE mine").fetchall() == [("admin", connection.info.backend_pid, "txstore")]
+
+
+def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection: psycopg.Connection[Any]) -> None:
+    expected = {
+        "upper(current_setting('application_name'))": "IT'S ME",
+        "current_setting('transaction_isolation') || current_setting('transaction_read_only')": "serializableon",
+        "setting FROM pg_settings WHERE name = 'statement_timeout'": "120000",
+        "count(*) FROM pg_settings WHERE name = 'fsync'": 0,
+        "datname FROM pg_database WHERE has_database_privilege(datname, 'connect')": "txstore",
+        "DISTINCT catalog_name::text FROM information_schema.schemata": "txstore",
+        "usename FROM pg_user WHERE usename = current_user": "reader",
+        "has_table_privilege(user, 'seen', 'select') AND NOT has_table_privilege('seen', 'insert')": True,
+        "n_live_tup FROM pg_stat_user_tables WHERE relname = 'seen'": None,
+    }
+    server.add_users()
+    connection.execute("CREATE TABLE seen ()")
+    with server.connect("reader", application_name="it's me", options="-c statement_timeout=2min") as reader:
+        columns = ", ".join(f"(SELECT {each})" for each in expected)
+        assert dict(zip(expected, reader.execute(f"SELECT {columns}").fetchone(), strict=True)) == expected
+
+
+@pytest.mark.parametrize("begin", ["BEGIN", "BEGIN READ ONLY"])
+def test_a_transaction_has_one_time_and_each_statement_its_own(connection: psycopg.Connection[Any], begin: str) -> None:
+    connection.execute(begin)
+    first = connection.execute("SELECT now(), statement_timestamp(), pg_sleep(0.002)").fetchone()
+    second = connection.execute("SELECT now(), statement_timestamp(), 'now'::timestamptz").fetchone()
+    assert first[0] == second[0] == second[2] <= first[1] < second[1]
+
+
+def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServer) -> None:
+    script = "CREATE TABLE dated (day date DEFAULT current_date);\n\\d dated\n\\dt+\n\\l+\n\\du\n"
+    shown = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=script)
+    assert "CURRENT_DATE" in shown
+    assert "0 bytes" not in shown
+    assert "mirror" not in shown

@@ -1,0 +1,38 @@
+"""The SQL for the row of a sequence agrees with what the gateway computes, also for a row of version 0.3.0."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from itertools import product
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.sql import sequences
+from nodes.sql.ddl.described import COUNTER_COLUMNS, Described, entry
+from nodes.sql.schema import Counter, TableDef
+from nodes.sql.sequences import State, Update
+
+
+def updated(sequence: TableDef, state: State, update: Update) -> State:
+    with closing(sqlite3.connect(":memory:")) as engine:
+        engine.create_function("pg_int8", 1, int)
+        engine.execute(f"CREATE TABLE s ({', '.join(each.sql for each in sequence.columns)})")
+        engine.execute(f"INSERT INTO s VALUES {(1, *sequences.to_row(sequence, state))}")
+        engine.execute(f"UPDATE s SET {update.assignments} WHERE {update.condition}", [1, *update.values])
+        return sequences.from_row(sequence, engine.execute("SELECT * FROM s").fetchone()[1:])
+
+
+@pytest.mark.parametrize(
+    ("columns", "end"), [(sequences.COLUMNS, 9), (sequences.COLUMNS, 2**63 - 1), (COUNTER_COLUMNS, 9)]
+)
+def test_a_row_advances_to_the_end_of_its_sequence_and_is_not_set_back(columns, end):
+    for sign, is_called, count in product((1, -1), (False, True), (0, 1, 2, 50)):
+        sequence = replace(entry(Described(), Counter(-3 * sign, 2 * sign, -end, end, 1)), columns=columns)
+        start = State(-3 * sign, is_called)
+        later = sequences.after(sequence, start, count)
+        assert updated(sequence, start, sequences.advancing(sequence, count)) == later
+        assert updated(sequence, start, sequences.replacing(sequence, later, only_ahead=True)) == later
+        assert updated(sequence, later, sequences.replacing(sequence, start, only_ahead=True)) == later
+        assert updated(sequence, later, sequences.replacing(sequence, start, only_ahead=False)) == start
