@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from nodes.core.engine import Engine
+from nodes.sql.feed import Lineage
 from nodes.sql.schema import CATALOG_TABLE, TABLE, TableDef
 
 
@@ -19,6 +20,7 @@ class Catalog:
         self._engine: Engine | None = None
         self._users: tuple[int, dict[str, TableDef]] = (-1, {})
         self._builders: tuple[int, list[str]] = (-1, [])
+        self._lineage: tuple[int, Lineage] = (-1, Lineage([]))
         self._waiting: list[tuple[int, Callable[[], None]]] = []
         self.version = 0
 
@@ -59,6 +61,12 @@ class Catalog:
         if self._engine is not None and self._builders[0] != self.version:
             self._builders = (self.version, sorted({each.builder for each in self._engine.tables() if each.builder}))
         return self._builders[1]
+
+    @property
+    def lineage(self) -> Lineage:
+        if self._engine is not None and self._lineage[0] != self._engine.catalog_version:
+            self._lineage = (self._engine.catalog_version, Lineage(self._engine.lifetimes()))
+        return self._lineage[1]
 
     def has_changed(self, tables: Iterable[int], ts: int) -> bool:
         """Returns whether one of the entries with these ids has got a new version after `ts`."""

@@ -55,7 +55,7 @@ class Gateway:
         self.reads = Reads(surroundings, self._number, lambda: attempts.heard, attempts.hear)
         self.sequences = Sequences(surroundings, attempts, self._deadlines)
         self.sessions = Sessions(self)
-        self.feeds = Feeds(self, catalog, self._deadlines)
+        self.feeds = Feeds(self, catalog)
         self._sweeper = Sweeper(self, catalog)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),

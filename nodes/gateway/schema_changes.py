@@ -125,6 +125,7 @@ class SchemaChanger:
     async def _run_passes(self, passes: list[Pass], steps: Steps) -> bool:
         """Runs the passes that an earlier plan has not. Returns whether they have changed what must be planned."""
         counters = dict(self._request.counters)
+        converted = list(self._request.converted)
         for over in passes:
             if any(_is_same(over, each) for each in self._done):
                 continue
@@ -133,7 +134,7 @@ class SchemaChanger:
             self._begun.add(over.target.id)
             await self._pass(over, steps)
             self._done.append(over)
-        return counters != self._request.counters
+        return counters != self._request.counters or converted != self._request.converted
 
     async def _pass(self, over: Pass, steps: Steps) -> None:
         """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
@@ -160,6 +161,8 @@ class SchemaChanger:
         if found.steps:
             copy = partial(self._copy, over, page, counters, found)
             await run_alone(self._gateway, self._user, self._deadline, copy, steps.session.age)
+        if found.is_converted and over.source.id not in self._request.converted:
+            self._request.converted.append(over.source.id)
         return [new or old for new, old in zip(found.counters, counters, strict=True)]
 
     async def _index(self, over: Pass, page: Fetched, steps: Steps) -> None:

@@ -63,10 +63,12 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         found = filling.found_in(result, over.target, over.indexes, set())
         filling.refuse_new_names(mirror.entries, over.target, [each.row for each in found], named)
         if over.target.has_hidden_key and over.copies:
-            filling.number(over.target, found, [], self.seed)
+            filling.number(over.target, found, self.seed)
         elif over.target.has_hidden_key and over.indexes:
             filling.identify(over.target, found, stored)
-        return self._written(found, taken)
+        written = self._written(found, taken)
+        written.is_converted = over.copies and not filling.is_same(over.target, found, stored)
+        return written
 
     def _fill_and_change(self, mirror: Mirror, stored: list[Row]) -> None:
         over, connection = self.over, mirror.connection

@@ -56,6 +56,7 @@ class Evaluated(msgspec.Struct, array_like=True):
     error: ErrorInfo | None = None
     is_stale: bool = False
     locked: dict[int, tuple[int, Reading]] = {}
+    is_converted: bool = False  # a pass has copied rows, and changed their values
 
 
 class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
@@ -140,7 +141,7 @@ class _Evaluation:
                 (result,) = connection.run(f"{filling.selection(table, each.indexes)} LIMIT {MOST_CHANGED_ROWS}")
                 wanted = filling.found_in(result, table, each.indexes, set())
                 if table.has_hidden_key:
-                    filling.number(table, wanted, [], self._work.seed)
+                    filling.number(table, wanted, self._work.seed)
                 wanted = [new for new in wanted if None not in rows.key_of(table, new.row)]
                 found += changes.rivals(self._work.asker, self._plan, each, _as_changes(each, [], wanted))
         finally:
@@ -266,7 +267,8 @@ class _Evaluation:
             filling.refuse_new_names(entries, table, new, filling.named_in(entries, table, gathered))
         if table.has_hidden_key:
             filling.identify(table, removed, gathered)
-            filling.number(table, added, [each.row[table.primary_key[0]] for each in removed], self._work.seed)
+            filling.number(table, added, self._work.seed)
+            filling.keep_keys(self._mirror.connection, table, removed, added)
         return _as_changes(stored, removed, added)
 
 

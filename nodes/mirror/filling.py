@@ -26,10 +26,11 @@ ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more 
 
 class Found(NamedTuple):
     """Holds a row with all columns of its table. `keys` has the values of each index's keys, or None if a partial
-    index leaves the row out."""
+    index leaves the row out. `place` is its ctid."""
 
     row: Row
     keys: list[list[Value] | None]
+    place: bytes
 
     def entries(self, table: TableDef, listed: Sequence[TableDef]) -> list[Row | None]:
         key = key_of(table, self.row)
@@ -153,7 +154,10 @@ def found_in(result: Result, table: TableDef, listed: Sequence[TableDef], skippe
         holds = column("BOOLEAN") if index.condition else [True] * len(numbers)
         values = [columns[key.column] if key.column >= 0 else column(key.type) for key in index.keys]
         keys.append([own if is_held else None for is_held, *own in zip(holds, *values, strict=True)])
-    return [Found(list(row), [each[at] for each in keys]) for at, row in enumerate(zip(*columns, strict=True))]
+    return [
+        Found(list(row), [each[at] for each in keys], get(numbers[at], 0) or b"")
+        for at, row in enumerate(zip(*columns, strict=True))
+    ]
 
 
 def places_in(result: Result) -> set[bytes | None]:
@@ -174,7 +178,27 @@ def _content(row: Row, visible: list[int]) -> str:
     return repr([int(row[at]) if row[at] is True or row[at] is False else row[at] for at in visible])
 
 
-def number(table: TableDef, found: list[Found], free: list[Value], prefix: bytes) -> None:
-    """Gives new rows hidden keys: first the `free` ones, and then new ones that begin with `prefix`."""
+def is_same(copy: TableDef, found: list[Found], stored: Sequence[Row]) -> bool:
+    """Returns whether the rows of a copy are the `stored` ones of its origin, with one value in each new column."""
+    if copy.origin is None or copy.origin.columns is None:
+        return False
+    places, visible = list(zip(copy.origin.columns, copy.columns, strict=True)), copy.visible
+    expected = [[column.older_value if at < 0 else row[at] for at, column in places] for row in stored]
+    return sorted(_content(row, visible) for row in expected) == sorted(_content(each.row, visible) for each in found)
+
+
+def keep_keys(connection: Connection, table: TableDef, removed: list[Found], added: list[Found]) -> None:
+    """Gives each updated row the hidden key that it had before. PostgreSQL knows where its new version is."""
+    if removed and added:
+        places = b" ".join([each.place for each in removed]).decode()
+        ((newest,),) = connection.rows(f"CALL txstore_newest({string(table.sql_name)}, '{places}')")
+        (key,), by_place = table.primary_key, {each.place: each.row for each in added}
+        for old, place in zip(removed, newest.encode().split(), strict=True):
+            if place in by_place:
+                by_place[place][key] = old.row[key]
+
+
+def number(table: TableDef, found: list[Found], prefix: bytes) -> None:
+    """Gives rows new hidden keys, which begin with `prefix`."""
     for at, each in enumerate(found):
-        each.row[table.primary_key[0]] = free[at] if at < len(free) else prefix + at.to_bytes(3, "big")
+        each.row[table.primary_key[0]] = prefix + at.to_bytes(3, "big")

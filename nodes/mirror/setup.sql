@@ -286,6 +286,13 @@ $$ BEGIN RETURN EXISTS (SELECT FROM pg_index AS i WHERE indrelid = target
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = target AND attnum = ANY(indkey) AND attlen < 0)));
 END $$;
 
+-- Replaces each ctid of a list with that of its row's newest version. A deleted row keeps its own.
+CREATE PROCEDURE pg_catalog.txstore_newest(target regclass, INOUT places text) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE relation text := target; BEGIN
+    SELECT string_agg(currtid2(relation, place::tid)::text, ' ' ORDER BY number) INTO places
+        FROM string_to_table(places, ' ') WITH ORDINALITY AS old (place, number);
+END $$;
+
 -- Frees the disk space of a table, or of all, if that is worthwhile. They have only rows that were rolled back.
 CREATE PROCEDURE pg_catalog.txstore_shrink(target regclass) LANGUAGE plpgsql AS $$ DECLARE each regclass; BEGIN
     FOR each IN SELECT target WHERE target IS NOT NULL

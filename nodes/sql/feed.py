@@ -1,6 +1,7 @@
 """Builds the fragments that read a table's changes, and merges them into a page (docs/architecture/17-change-feeds.md).
 
-Changes are ordered by commit timestamp, then by shard, and then by key. So only a shard compares keys.
+A feed consists of streams. Most have one, but a hidden key, a TRUNCATE and a copy of the table add more. Changes are
+ordered by commit timestamp, then by stream, then by shard, and then by key. So only a shard compares keys.
 
 *Invariant*: consecutive pages have each change once. A page ends within a transaction only if it has no other.
 """
@@ -13,21 +14,36 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.errors import BadRequest
+from nodes.errors import BadRequest, SnapshotTooOld
 from nodes.feed import Changes, RowChange
 from nodes.requests import Column, Value
-from nodes.sql.schema import Fragment, Lock, ShardRows, Since, TableDef
+from nodes.sql.schema import (
+    ALL_CHANGES,
+    DELETES,
+    FIRST_ROWS,
+    LAST_ROWS,
+    UPSERTS,
+    Fragment,
+    Index,
+    Lifetime,
+    Lock,
+    ShardRows,
+    Since,
+    TableDef,
+    literal,
+)
 from nodes.sql.types import to_client
 
 PAGE_BYTES = 2 << 20
 
-_POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([0-9]{1,3})_([A-Za-z0-9_-]+))?", re.ASCII)
+_POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([0-9]{1,4})_([A-Za-z0-9_-]+))?", re.ASCII)
+_decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
 _decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True):
-    """Follows all commits to the table with this id up to `ts`. With a `key`, it also follows the changes of the commit
-    `ts + 1` up to that row of `shard`."""
+    """Follows all commits to the table with this id up to `ts`. With a `shard`, it also follows the changes of the
+    commit `ts + 1` up to the row `key` there. The shards of UPSERTS are numbered after those of DELETES."""
 
     ts: int
     table: int
@@ -37,7 +53,7 @@ class Position(msgspec.Struct, array_like=True, frozen=True):
     @property
     def text(self) -> str:
         key = base64.urlsafe_b64encode(msgspec.msgpack.encode(self.key)).decode().rstrip("=")
-        return f"{self.ts}_{self.table}_{self.shard}_{key}" if self.key else f"{self.ts}_{self.table}"
+        return f"{self.ts}_{self.table}_{self.shard}_{key}" if self.shard else f"{self.ts}_{self.table}"
 
 
 def read_position(text: str) -> Position | None:
@@ -53,19 +69,111 @@ def read_position(text: str) -> Position | None:
     return Position(int(found[1]), int(found[2]), int(found[3] or 0), key)
 
 
+def after_empty(page: msgspec.Raw) -> Position | None:
+    """Returns the position of an encoded `Changes` that has no changes, although more are ready."""
+    _, changes, _, position, has_more = _decode_page(page)
+    return read_position(position) if has_more and memoryview(changes).nbytes == 1 else None
+
+
 def garbled() -> BadRequest:
     return BadRequest("the position is garbled: send that of a page unchanged", sqlstate="22023")
 
 
-def parts_for(table: TableDef, position: Position, shards: int, limit: int) -> dict[str, list[Fragment]]:
+class Stream(NamedTuple):
+    """Describes one `part` of an entry's changes, with the commits above `after` and up to `until`. `values` has the
+    engine's SQL for the `columns`, and `identity` is as in `Since`."""
+
+    table: TableDef
+    part: int
+    after: int
+    until: int
+    columns: list[Column]
+    values: list[str]
+    identity: list[int]
+
+    @property
+    def ts(self) -> int:
+        """Returns the timestamp of the snapshot that reads it."""
+        return self.after if self.part == LAST_ROWS else self.until
+
+    def first_shard(self, shards: int) -> int:
+        return shards + 1 if self.part == UPSERTS else 1
+
+
+class Lineage:
+    """Knows which entries have held the rows of each table, as far as the history reaches."""
+
+    def __init__(self, lifetimes: list[Lifetime]) -> None:
+        self._lifetimes = {each.table.id: each for each in lifetimes}
+        self._primary_keys = {
+            (each.table.needs[0], each.end): each.table.detail.columns
+            for each in lifetimes
+            if isinstance(each.table.detail, Index) and each.table.detail.is_primary and not each.table.builder
+        }
+
+    def since(self, table: TableDef, position: Position) -> list[Lifetime]:
+        """Returns the table's entries back to the position, newest first. Raises SnapshotTooOld or BadRequest."""
+        found = [self._lifetimes[table.id]]
+        while found[-1].begin > position.ts or found[-1].table.id > position.table:
+            if (origin := found[-1].table.origin) is None or origin.table not in self._lifetimes:
+                break
+            found.append(self._lifetimes[origin.table])
+        own = [each.table for each in found if each.table.id == position.table]
+        if not own or found[-1].begin > position.ts:
+            message = f"the position is older than {table.name} or its history, or it belongs to another table"
+            raise SnapshotTooOld(f"{message}: read the whole table again, and follow it from that snapshot")
+        if len(position.key) not in (0, len(own[0].primary_key)):
+            raise garbled()
+        return found
+
+    def streams(self, table: TableDef, position: Position, ts: int) -> list[Stream]:
+        """Returns the streams between the position and `ts`, in order."""
+        found: list[Stream] = []
+        shown, places = table, list[int | str](table.visible)
+        newer: TableDef | None = None
+        for life in self.since(table, position):
+            entry, parts = life.table, []
+            if newer is not None and newer.origin is not None and newer.origin.columns is not None:
+                places = [_in_origin(newer, newer.origin.columns, each) for each in places]
+            elif newer is not None:
+                shown, places = entry, list[int | str](entry.visible)
+                parts.append((LAST_ROWS, life.end - 1, life.end))
+            last = min(ts, life.end - 1) if life.end else ts
+            kinds = (UPSERTS, DELETES) if entry.has_hidden_key else (ALL_CHANGES,)
+            parts += [(part, life.begin, last) for part in kinds]
+            if entry.origin is not None and entry.origin.columns is None:
+                parts.append((FIRST_ROWS, life.begin - 1, life.begin))
+            values = [each if isinstance(each, str) else entry.columns[each].sql for each in places]
+            key = self._primary_keys.get((entry.name, life.end), ())
+            identity = [places.index(at) for at in key] if all(at in places for at in key) else []
+            done = position.ts + int(position.shard > 0 and entry.id < position.table)
+            for part, after, until in parts:
+                if max(after, done) < until <= ts:
+                    found.append(Stream(entry, part, after, until, columns_of(shown), values, identity))
+            newer = entry
+        return found[::-1]
+
+
+def _in_origin(copy: TableDef, origins: tuple[int, ...], place: int | str) -> int | str:
+    """Returns a column's position before the copy, or else the SQL of the value that it has in older rows."""
+    if isinstance(place, str):
+        return place
+    return origins[place] if place < len(origins) and origins[place] >= 0 else literal(copy.columns[place].older_value)
+
+
+def parts_for(stream: Stream, position: Position, shards: int, limit: int) -> dict[str, list[Fragment]]:
     """Each fragment names a lock on the whole table, so that its snapshot waits for the commits in flight."""
-    keys, columns = ([table.columns[at].sql for at in each] for each in (table.primary_key, table.visible))
+    table, reached = stream.table, (position.table, position.shard)
+    keys = [table.columns[at].sql for at in table.primary_key]
     entries, locks, parts = [(table.id, table.version)], [Lock(table.id, b"", "S")], {}
-    for shard in range(1, shards + 1):
-        ts = position.ts + int(bool(position.key) and shard < position.shard)
-        key = position.key if shard == position.shard else []
-        since = Since(ts, key, table.physical, keys, columns, limit, PAGE_BYTES // shards)
-        parts[f"s{shard}"] = [Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
+    for shard in range(shards):
+        source = (table.id, stream.first_shard(shards) + shard)
+        ts = max(stream.after, position.ts + int(position.shard > 0 and source < reached))
+        key = position.key if source == reached and ts == position.ts else []
+        since = Since(
+            ts, key, table.physical, keys, stream.values, limit, PAGE_BYTES // shards, stream.part, stream.identity
+        )
+        parts[f"s{shard + 1}"] = [Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
     return parts
 
 
@@ -73,8 +181,17 @@ def columns_of(table: TableDef) -> list[Column]:
     return [Column(table.columns[at].name, table.columns[at].type) for at in table.visible]
 
 
-class _Found(NamedTuple):
+class Answer(msgspec.Struct, array_like=True):
+    """Holds what one shard has of one stream. `table` and `shard` are as in `Position`."""
+
+    table: int
     shard: int
+    identity: list[int]
+    rows: msgspec.Raw
+
+
+class _Found(NamedTuple):
+    source: int  # the number of its answer
     commit_ts: int
     key: list[Value]
     before: list[Value] | None
@@ -83,50 +200,72 @@ class _Found(NamedTuple):
 
 
 class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
-    """Turns the answers of all shards, which have read up to the snapshot `ts`, into an encoded `Changes`."""
+    """Turns the answers of all shards, which have read up to the snapshot `ts`, into an encoded `Changes`. The first
+    stream that was not read begins at the position `unread`."""
 
     answer: ClassVar[Any] = msgspec.Raw
 
     table: int
     columns: list[Column]
-    answers: list[msgspec.Raw]
+    answers: list[Answer]
     ts: int
     limit: int
+    unread: Position | None = None
 
     @property
     def size(self) -> int:
-        return sum([memoryview(each).nbytes for each in self.answers])
+        return sum([memoryview(each.rows).nbytes for each in self.answers])
 
     def run(self, evaluator: object = None) -> msgspec.Raw:
         taken, following = self._first_changes()
         if not following:
             end = Position(self.ts, self.table)
+        elif not taken:
+            assert self.unread is not None, "a shard that has more changes sends some"
+            end = self.unread
         elif taken[0].commit_ts < following:
             taken, end = [each for each in taken if each.commit_ts < following], Position(following - 1, self.table)
         else:
-            end = Position(following - 1, self.table, taken[-1].shard, taken[-1].key)
-        changes = [
-            RowChange(each.commit_ts, self._row(each.before), self._row(each.after))
-            for each in taken
-            if each.before is not None or each.after is not None  # a large transaction may insert and delete a row
-        ]
-        return msgspec.Raw(msgspec.msgpack.encode(Changes(self.columns, changes, end.ts, end.text, following > 0)))
+            last = self.answers[taken[-1].source]
+            end = Position(following - 1, last.table, last.shard, taken[-1].key)
+        page = Changes(self.columns, self._paired(taken), end.ts, end.text, following > 0)
+        return msgspec.Raw(msgspec.msgpack.encode(page))
 
     def _first_changes(self) -> tuple[list[_Found], int]:
         """Returns the changes that certainly come next, and the commit timestamp of the one after them, or 0."""
-        found, frontier = list[_Found](), (self.ts + 1, 0)
-        for shard, answer in enumerate(self.answers, 1):
-            ((changes, following),) = _decode_rows(answer)[0].rows
-            found += [_Found(shard, *each) for each in changes]
-            frontier = min(frontier, (following, shard)) if following else frontier
-        found = [each for each in found if (each.commit_ts, each.shard) <= frontier]
+        found = list[_Found]()
+        frontier = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.answers))
+        for source, answer in enumerate(self.answers):
+            ((changes, following),) = _decode_rows(answer.rows)[0].rows
+            found += [_Found(source, *each) for each in changes]
+            frontier = min(frontier, (following, source)) if following else frontier
+        found = [each for each in found if (each.commit_ts, each.source) <= frontier]
         found.sort(key=lambda each: each.commit_ts)
-        size = 0
-        for count, each in enumerate(found):
+        count = size = 0
+        for at, each in enumerate(found):
             if count == self.limit or size >= PAGE_BYTES:
-                return found[:count], each.commit_ts
-            size += each.size
-        return found, frontier[0] if frontier[1] else 0
+                return found[:at], each.commit_ts
+            if each.before is not None or each.after is not None:
+                count += 1
+                size += each.size
+        return found, frontier[0] if frontier[0] <= self.ts else 0
+
+    def _paired(self, taken: list[_Found]) -> list[RowChange]:
+        """Makes one change of a commit's delete and insert that have the same primary key, but other hidden keys."""
+        changes: dict[int, RowChange] = {}
+        deleted: dict[tuple[Value, ...], int] = {}
+        for number, each in enumerate(taken):
+            answer, row = self.answers[each.source], each.before if each.after is None else each.after
+            if row is None:  # it belongs to another stream, or a large transaction has inserted and deleted it
+                continue
+            changes[number] = RowChange(each.commit_ts, self._row(each.before), self._row(each.after))
+            if answer.identity:
+                key = (each.commit_ts, answer.table, *[row[at] for at in answer.identity])
+                if each.after is None:
+                    deleted[key] = number
+                elif each.before is None and key in deleted:
+                    changes[number].before = changes.pop(deleted.pop(key)).before
+        return list(changes.values())
 
     def _row(self, values: list[Value] | None) -> dict[str, Value] | None:
         if values is None:

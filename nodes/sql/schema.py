@@ -136,6 +136,14 @@ class Counter(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
     is_called: bool = False
 
 
+class Origin(msgspec.Struct, array_like=True, frozen=True):
+    """Names the table that a copy or a TRUNCATE has replaced. If all rows have kept their values, `columns` has the old
+    position of each column, or -1 for a new one."""
+
+    table: int
+    columns: tuple[int, ...] | None = None
+
+
 class TableDef(msgspec.Struct, array_like=True, frozen=True):
     """Describes an entry of the catalog. `primary_key` and `shard_by` hold positions in `columns`, in key order.
 
@@ -162,6 +170,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     key_name: str = ""  # the constraint that a duplicate key violates
     complete_at: int = 0
     builder: str = ""
+    origin: Origin | None = None
 
     @property
     def physical(self) -> str:
@@ -282,10 +291,14 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     peeks: bool = False
 
 
+ALL_CHANGES, DELETES, UPSERTS, FIRST_ROWS, LAST_ROWS = range(5)
+"""These are the parts of a feed. The last two insert all rows of a new table, and delete those of a replaced one."""
+
+
 class Since(msgspec.Struct, array_like=True, frozen=True):
     """Asks a shard for the changes of a table that were committed after `ts`, except for those of the commit `ts + 1`
     up to `key`. Names are the engine's. It stops after `limit` changes, or when it has `most_bytes` and
-    a whole transaction."""
+    a whole transaction. `identity` has the positions in `columns` of a primary key that is not the engine's."""
 
     ts: int
     key: list[Any]
@@ -294,6 +307,8 @@ class Since(msgspec.Struct, array_like=True, frozen=True):
     columns: list[str]
     limit: int
     most_bytes: int
+    part: int = ALL_CHANGES
+    identity: list[int] = []
 
 
 class Fragment(msgspec.Struct, array_like=True):

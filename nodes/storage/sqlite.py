@@ -101,6 +101,8 @@ class SqliteEngine(SqliteStore):
         return self._tables.defined_at(table)
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
+        if ts < self._marks.horizon and not self._tables.defined_at(table):
+            raise SnapshotTooOld(f"the snapshot at {ts} is too old: its table is no longer kept; read at a later time")
         return self._tables.check_version(table, version, ts)
 
     # -- apply

@@ -12,7 +12,7 @@ from typing import Any
 
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.patience import COPIED_HERE, TakesLong
-from nodes.sql.schema import Since
+from nodes.sql.schema import ALL_CHANGES, DELETES, FIRST_ROWS, LAST_ROWS, Since
 from nodes.storage.sqlite_connection import SqliteConnection
 from nodes.storage.sqlite_layout import COMMITTED
 from nodes.storage.sqlite_spills import hidden_between
@@ -38,17 +38,43 @@ class FeedReader:
         timestamp of the next one, or 0. Raises TakesLong."""
         found: list[list[Any]] = []
         total, patience = 0, self._connection.patience
-        for earlier, commit_ts, key in self._changed(ts):
+        for earlier, commit_ts, key in (
+            self._all(ts) if self._since.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
+        ):
             is_first = not found or commit_ts == found[0][0]
             if len(found) == self._since.limit or total >= (PAGE_BYTES if is_first else self._since.most_bytes):
                 return found, commit_ts
-            before, after = self._row_at(earlier, key), self._row_at(commit_ts, key)
+            before, after = self._change(earlier, commit_ts, key)
             size = _size(key) + _size(before or ()) + _size(after or ())
             found.append([commit_ts, key, before, after, size])
             total += size
             if patience.is_limited and (total > COPIED_HERE or patience.is_over()):
                 raise TakesLong
         return found, 0
+
+    def _change(self, earlier: int, commit_ts: int, key: list[Any]) -> tuple[list[Any] | None, list[Any] | None]:
+        """Returns as much of a change as belongs to the part. A new identity makes it a delete and an insert."""
+        part = self._since.part
+        before = None if part == FIRST_ROWS else self._row_at(earlier, key)
+        after = None if part == LAST_ROWS else self._row_at(commit_ts, key)
+        if part in (ALL_CHANGES, FIRST_ROWS, LAST_ROWS):
+            return before, after
+        if before is not None and after is not None and all(before[at] == after[at] for at in self._since.identity):
+            return (None, None) if part == DELETES else (before, after)
+        return (before, None) if part == DELETES else (None, after)
+
+    def _all(self, ts: int) -> Iterator[Changed]:
+        """Finds the keys of all rows at `ts`, which is the table's first or last timestamp."""
+        since, keys = self._since, self._keys
+        commit_ts = ts if since.part == FIRST_ROWS else ts + 1
+        rest = f" AND ({keys}) > ({self._marks()})" if since.key else ""
+        parts = [
+            f"SELECT {keys} FROM {since.table} WHERE _ts <= ?1{rest}",
+            f"SELECT {keys} FROM {self._history} WHERE _ts <= ?1 AND +_end > ?2{rest}",
+        ]
+        if since.ts < commit_ts:
+            for row in self._first(parts, len(since.keys), [ts, ts, *since.key]):
+                yield ts, commit_ts, list(row)
 
     def _changed(self, ts: int) -> Iterator[Changed]:
         after = self._since.ts
@@ -69,7 +95,7 @@ class FeedReader:
             ("_end", f"{self._history} WHERE true"),
         ]
         parts = []
-        for ts, source in sources:
+        for ts, source in sources[-1:] if since.part == DELETES else sources:
             rest = f" AND ({ts}, {keys}) > ({since.ts + 1}, {self._marks()})" if since.key else ""
             parts.append(f"SELECT {ts}, {keys} FROM {source} AND {ts} > ?1 AND {ts} <= ?2{rest}")
         rows = self._first(parts, 1 + len(since.keys), [after, until, *since.key])
@@ -86,6 +112,7 @@ class FeedReader:
             f"SELECT {keys} FROM {since.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{rest}",
             f"SELECT DISTINCT {keys} FROM {self._history} WHERE {superseded}{rest}",
         ]
+        parts = parts[-1:] if since.part == DELETES else parts
         return [(begin - 1, end, list(row)) for row in self._first(parts, len(since.keys), [begin, end, *key])]
 
     def _marks(self) -> str:

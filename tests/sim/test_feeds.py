@@ -27,6 +27,11 @@ from tests.sim.truth import Violation
 from tests.support.feeds import Replay
 
 ITEMS = "CREATE TABLE items (id BIGINT PRIMARY KEY, n BIGINT NOT NULL)"
+REPLACEMENTS = (
+    "TRUNCATE items",
+    "ALTER TABLE items ALTER n TYPE BIGINT USING n + 1",
+    "ALTER TABLE items DROP CONSTRAINT items_pkey, ADD PRIMARY KEY (id) DEFERRABLE",  # this needs a hidden key
+)
 KEYS, WAIT_MS = 12, 700
 PROFILES = ("calm", "pause", "crash", "partition", "network")
 
@@ -34,14 +39,16 @@ PROFILES = ("calm", "pause", "crash", "partition", "network")
 class Run(Stage):
     """`snapshots` maps timestamps to rows. `delays` has the times from an acknowledgement to its first delivery."""
 
-    def __init__(self, seed: int, profile: str) -> None:
+    def __init__(self, seed: int, profile: str, alters: bool = False) -> None:
         super().__init__(Simulation(seed, profile, constants=Constants()))
         self.replays = [Replay("id"), Replay("id")]
         self.snapshots: dict[int, dict[Any, Any]] = {}
         self.acknowledged: dict[int, int] = {}
         self.delays: list[int] = []
         self.split = 0
-        self.play([ITEMS], [self._write(), self._write(), self._look(), *map(self._follow, self.replays)])
+        self.altered: dict[int, str] = {}
+        other = self._alter() if alters else self._write()
+        self.play([ITEMS], [self._write(), other, self._look(), *map(self._follow, self.replays)])
 
     def check(self) -> None:
         for replay in self.replays:
@@ -59,6 +66,13 @@ class Run(Stage):
             in_steps = [Statement("SELECT 1")] * rng.randint(0, 1)  # only steps spill
             if isinstance(reply := (yield Request(statements, TIMEOUT_MS, conditions=in_steps)), Reply):
                 self.acknowledged[reply.commit_ts] = timeline.now
+
+    def _alter(self) -> Life:
+        while True:
+            yield self.rng.randint(0, 1_000 * MS)
+            sql = self.rng.choice(REPLACEMENTS)
+            if isinstance(reply := (yield Request([Statement(sql)], TIMEOUT_MS)), Reply):
+                self.altered[reply.commit_ts] = sql
 
     def _change(self, key: int) -> list[Statement]:
         return self.rng.choice(
@@ -118,10 +132,22 @@ def test_no_change_is_missing_or_out_of_order(profile: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("profile", ["crash", "network"])
+def test_no_change_is_missing_while_the_table_is_replaced(profile: str) -> None:
+    followed: list[str] = []
+    for seed in range(20):
+        (run := Run(seed, profile, alters=True)).check()
+        followed += [sql for ts, sql in run.altered.items() if all(ts <= each.resolved for each in run.replays)]
+        if all(followed.count(sql) >= 2 for sql in REPLACEMENTS):
+            return
+    pytest.fail(f"the consumers have passed only {followed}")
+
+
+@pytest.mark.long
 @pytest.mark.fuzz
 @pytest.mark.parametrize("profile", PROFILES)
 def test_the_feed_matches_the_snapshots_with_any_seed(seed: int, profile: str) -> None:
-    Run(seed, profile).check()
+    Run(seed, profile, alters=seed % 2 == 1).check()
 
 
 def is_prompt(run: Run) -> bool:

@@ -52,8 +52,6 @@ class Reader:
             for table, version in (*fragment.tables, *fragment.also):
                 try:
                     is_right = engine.check_version(table, version, message.ts)
-                    if fragment.since is not None:  # a younger table lacks the earlier changes
-                        engine.check_version(table, version, fragment.since.ts)
                 except SnapshotTooOld as error:
                     self._answer(message, None, error)
                     return

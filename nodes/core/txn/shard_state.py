@@ -42,7 +42,7 @@ from nodes.core.txn.remembered import RememberedIds
 from nodes.core.txn.unwritten import Unwritten
 from nodes.core.txn.watches import Watches
 from nodes.errors import ReplicaStopped
-from nodes.sql.schema import Fragment, Image
+from nodes.sql.schema import Fragment, Image, as_change
 
 FLUSH_TICKS = 20
 FLUSH_ENTRIES = 1_000
@@ -202,6 +202,9 @@ class ShardState:
             if (spilled := self.spilled.pop(entry.txn, None)) is not None:
                 self._unwritten.revealed[entry.txn] = entry.commit_ts
                 for table in sorted(spilled.tables):
+                    self.watches.note(table, entry.commit_ts)
+            if prepared.ddl is not None:
+                for table in as_change(prepared.ddl).dropped:
                     self.watches.note(table, entry.commit_ts)
             self._note_commit(prepared.images, entry.commit_ts)
 

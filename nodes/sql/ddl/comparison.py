@@ -25,6 +25,7 @@ from nodes.sql.schema import (
     VIEW,
     CheckDef,
     Counter,
+    Origin,
     TableDef,
 )
 from nodes.sql.sequences import State
@@ -114,10 +115,23 @@ class Comparison:
         if old is not None:
             table = replace(table, checks=(*table.checks, *self._older_checks(id, old, is_moved)))
             if not is_moved:
-                table = replace(table, id=old.id, complete_at=old.complete_at)
-            elif not self.truncates:
+                table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
+            elif self.truncates:
+                table = replace(table, origin=Origin(old.id))
+            else:
+                table = replace(table, origin=self._origin(id, shape))
                 self.copied.append(id)
         return Shape(table, shape.places)
+
+    def _origin(self, id: str, copy: Shape) -> Origin:
+        """Assumes that values of the same form stay as they are. The pass finds out whether they do."""
+        old, columns = self.old[id], [-1] * len(copy.table.columns)
+        for number, place in zip(self.columns(id)[0], old.visible, strict=True):
+            if (at := copy.places.get(number)) is not None:
+                if types.family(old.columns[place].type) != types.family(copy.table.columns[at].type):
+                    return Origin(old.id)
+                columns[at] = place
+        return Origin(old.id, tuple(columns))
 
     def _moves_rows(self, id: str, earlier: Shape, key: list[int]) -> bool:
         """Returns whether the stored rows no longer fit, or the table is emptied."""

@@ -20,14 +20,15 @@ from nodes.sql.ddl.described import TypeNames
 from nodes.sql.ddl.fragments import NOW, Commit, commit_of
 from nodes.sql.ddl.passes import Pass, Passes
 from nodes.sql.gather.planner import lean
-from nodes.sql.schema import SYSTEM_TABLE, TableDef
+from nodes.sql.schema import SYSTEM_TABLE, Origin, TableDef
 from nodes.sql.sequences import State
 
 
 class Request(msgspec.Struct, array_like=True):
     """Holds the DDL statements of a request. `builder` marks its staged entries, and begins with the time in
     microseconds after which they are abandoned. `counters` maps new sequences to the states that a pass has left.
-    `last_values` are those of existing sequences, by id."""
+    `last_values` are those of existing sequences, by id.
+    `converted` has the ids of the tables in whose copy a pass has changed values."""
 
     statements: list[str]
     shards: int
@@ -37,6 +38,7 @@ class Request(msgspec.Struct, array_like=True):
     times: TimeSettings = DEFAULT_TIMES
     session: str = ""  # as in `Statement`
     last_values: dict[int, int] = {}
+    converted: list[int] = []
 
 
 class SchemaChange(msgspec.Struct, array_like=True):
@@ -70,6 +72,9 @@ def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNam
         return SchemaChange(commit, changed, stages=True)
     abandoned += [each for each in _staged_by(request, entries) if each not in staged.values()]  # of an earlier plan
     put |= {id: replace(put[id], id=entry.id, complete_at=NOW) for id, entry in staged.items()}
+    for id in compared.copied:
+        if compared.old[id].id in request.converted:
+            put[id] = replace(put[id], origin=Origin(compared.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
     return SchemaChange(
         commit_of(request.shards, entries, [*put.values(), *others], dropped + abandoned), changed, passes=passes

@@ -172,8 +172,9 @@ def test_schema_changes_continue_the_feed_or_end_it_with_an_error(cluster: Clust
     assert [each.after for each in cluster.changes(table, position).changes] == [{"id": 1, "more": 7}]
     write(cluster, f"TRUNCATE {table}")
     for old in (position, start):
-        with pytest.raises(SnapshotTooOld):
-            cluster.changes(table, old)
+        assert [each.before for each in cluster.changes(table, old).changes] == [None, {"id": 1, "more": 7}]
+    with pytest.raises(SnapshotTooOld):
+        cluster.changes(table, start - 1)
     write(cluster, f"DROP TABLE {table}")
     with pytest.raises(NotFound):
         next(cluster.follow(table, position))
@@ -257,7 +258,7 @@ def test_streams_that_begin_at_any_time_get_each_change_once(server: SqlServer, 
     server.web.start()
     resumed = Stream(server, f"{table}?after={start}", **{"Last-Event-ID": streams[0].id})
     assert resumed.ids(last) == [-1]
-    write(cluster, f"TRUNCATE {table}")
+    cluster.execute_many([(f"DROP TABLE {table}", ()), (f"CREATE TABLE {table} {ITEMS}", ())])
     while (event := resumed.event())[0] != "error":
         assert event[1]["changes"] == []
     assert (event[1]["code"], resumed.response.read()) == ("snapshot_too_old", b"")

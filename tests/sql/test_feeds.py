@@ -1,0 +1,77 @@
+"""A copy that is made from a change feed equals its table, for all kinds of keys, writes and schema changes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from nodes.feed import RowChange
+from tests.sql.both import Store
+from tests.support.feeds import Replay
+from tests.support.tiers import long
+
+ROWS = "INSERT INTO t SELECT g, g FROM generate_series(1, 6) AS g"
+UPSERT = "INSERT INTO t SELECT g, 0 FROM generate_series(8, 1, -1) AS g ON CONFLICT (id) DO UPDATE SET n = t.n + 1"
+MERGE = """MERGE INTO t USING generate_series(9, 1, -1) AS g ON id::int = g WHEN MATCHED AND g < 3 THEN DELETE
+    WHEN MATCHED THEN UPDATE SET n = -n WHEN NOT MATCHED THEN INSERT VALUES (g, g)"""
+SWAP = ["UPDATE t SET id = id::int + 100", "UPDATE t SET id = 107 - id::int"]
+
+
+def write(store: Store, *sqls: str) -> int:
+    return store.client.execute_many([(sql, ()) for sql in sqls]).commit_ts
+
+
+def replayed(store: Store, start: int, limit: int = 1_000) -> list[RowChange]:
+    """Returns the changes, which must give the table's rows."""
+    replay, page = Replay("id"), None
+    while page is None or page.has_more:
+        replay.add(page := store.client.changes("t", start if page is None else page.position, limit=limit))
+        assert len(page.changes) <= limit
+    assert {id: list(row.values()) for id, row in replay.rows.items()} == {
+        row[0]: row for row in store.execute("SELECT * FROM t").rows
+    }
+    assert all(each.before["id"] == each.after["id"] for each in replay.changes if each.before and each.after)
+    return replay.changes
+
+
+@pytest.fixture
+def store(nodes: Any) -> Store:
+    (store := nodes("event loop").ours).clear()
+    return store
+
+
+@pytest.mark.parametrize("key", ["NUMERIC", long("CHAR(3)"), long("INT")])
+def test_a_transaction_gives_one_change_for_each_primary_key(store: Store, key: str) -> None:
+    start = write(store, f"CREATE TABLE t (id {key} PRIMARY KEY, n INT)")
+    steps = ([ROWS], [UPSERT], [MERGE], ["DELETE FROM t", ROWS], SWAP, ["TRUNCATE t"], [ROWS])
+    commits = [write(store, *each) for each in steps]
+    found = [each.commit_ts for each in replayed(store, start)]
+    assert [found.count(ts) for ts in commits] == [6, 8, 9, 9, 6, 6, 6]
+    replayed(store, start, limit=2)
+
+
+def test_a_table_without_a_key_shows_each_row_before_and_after(store: Store) -> None:
+    parents = "CREATE TABLE p (id INT PRIMARY KEY)"
+    start = write(store, parents, "CREATE TABLE t (id INT UNIQUE, n INT REFERENCES p ON UPDATE CASCADE)")
+    write(store, "INSERT INTO p SELECT generate_series(-9, 9)", ROWS)
+    for sqls in ([UPSERT], [MERGE], ["DELETE FROM t", ROWS], ["UPDATE p SET id = 100 - id"]):
+        write(store, *sqls)
+    replayed(store, start)
+
+
+def test_copies_that_keep_the_values_add_no_changes(store: Store) -> None:
+    start = write(store, "CREATE TABLE t (gone INT, id INT, n INT)")
+    changes = ("DROP gone, ADD slug TEXT UNIQUE", "ADD PRIMARY KEY (id)", "ADD b BOOL DEFAULT true")
+    for id, change in enumerate((*changes, "ALTER n TYPE BIGINT USING n::bigint", "RENAME n TO m")):
+        write(store, f"INSERT INTO t (id, n) VALUES ({id}, 7)")
+        write(store, f"ALTER TABLE t {change}")
+    assert len(store.client.changes("t", start).changes) == len(replayed(store, start, limit=1)) == 5
+
+
+@pytest.mark.parametrize("change", ["ALTER n TYPE BIGINT USING n * 100", long("ALTER id TYPE TEXT"), "ADD s SERIAL"])
+def test_a_copy_that_changes_values_deletes_and_inserts_all_rows(store: Store, change: str) -> None:
+    start = write(store, "CREATE TABLE t (id INT PRIMARY KEY, n INT)")
+    for sql in (ROWS, f"ALTER TABLE t {change}", "UPDATE t SET n = 0"):
+        write(store, sql)
+    assert len(replayed(store, start)) == len(replayed(store, start, limit=4)) == 4 * 6
