@@ -83,10 +83,11 @@ class Statement(msgspec.Struct, array_like=True):
     If it `is_restore`, its rows were stored before, so PostgreSQL does not judge them. That needs the cluster secret.
 
     If it `gets_time`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
+    The first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).
 
     Four fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
     If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
-    system catalogs name every object with its schema. `times` says how it reads and shows times.
+    search path is empty, so every name needs its schema. `times` says how it reads and shows times.
 
     `now_us` and `statement_us` are the times at which its transaction and it began. The gateway chooses those that
     are 0. `session` is a JSON object of what the SQL session's functions show (nodes/mirror/setup.sql).
@@ -108,6 +109,7 @@ class Statement(msgspec.Struct, array_like=True):
     now_us: int = 0
     statement_us: int = 0
     session: str = ""
+    lock_timeout_ms: int = 0
 
 
 class Request(msgspec.Struct, array_like=True):

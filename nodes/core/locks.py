@@ -77,6 +77,10 @@ class LockTable:
         """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, oldest first."""
         return self._grant_waiters(self._drop(txn))
 
+    def withdraw(self, txn: bytes) -> list[bytes]:
+        """Drops the request of `txn`, which keeps its locks. Returns the transactions that this unblocks."""
+        return self._grant_waiters(self._drop_waiter(txn))
+
     def keep_only(self, txn: bytes, nodes: Iterable[Node]) -> list[bytes]:
         """Works like `release`, but keeps the locks on `nodes`. Everybody waits for those, whatever their age."""
         kept = Waiter(txn, OLDEST, [(node, self._held[txn][node]) for node in nodes])

@@ -87,6 +87,7 @@ class Execution:
         gets each plan before it runs. `bounds` is the first one, if the caller has it."""
         steps, planner = self._access, self._gateway.statements
         assert isinstance(steps, Steps), "only steps can be undone"
+        steps.session.lock_timeout_ms = statements[0].lock_timeout_ms
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
             planned(bounds)

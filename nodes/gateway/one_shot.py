@@ -278,7 +278,10 @@ class OneShot:
         if work is None:
             record.add_locks(parts)
             ended: Future[End] = Future()
-            attempts.begin(Attempt(txn, self._age, parts, deadline, around, accept=self._on_votes, then=ended.resolve))
+            wait_ms = self.request.statements[0].lock_timeout_ms
+            attempts.begin(
+                Attempt(txn, self._age, parts, deadline, around, self._on_votes, ended.resolve, lock_timeout_ms=wait_ms)
+            )
             end = await ended
             self._age = attempts.running.pop(txn).age
         else:

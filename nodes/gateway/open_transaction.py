@@ -204,9 +204,9 @@ class OpenTransaction:
             error.info.detail = {**error.info.detail, "age": self.age.hex()}
         self._end(error, cause)
 
-    def expire(self, why: str) -> None:
+    def expire(self, why: str, sqlstate: str = "25P03") -> None:
         assert self.may_roll_back, "a commit has a deadline of its own"
-        self._roll_back(TransactionAborted(f"the transaction was rolled back: {why}", sqlstate="25P03"), IDLE)
+        self._roll_back(TransactionAborted(f"the transaction was rolled back: {why}", sqlstate=sqlstate), IDLE)
 
     def end_fenced(self) -> None:
         assert self.may_roll_back, "a commit learns of a fence from its home"

@@ -13,10 +13,10 @@ from contextlib import suppress
 from functools import partial
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import StoreError, TooLarge, not_upgraded
+from nodes.errors import ConstraintViolation, NotSupported, StoreError, TooLarge, not_upgraded
 from nodes.gateway.access import Access, Snapshot, Steps
 from nodes.gateway.catalog import Catalog
-from nodes.gateway.locked import NOTHING, run_alone
+from nodes.gateway.locked import NOTHING, Work, run_alone
 from nodes.gateway.refusals import table_changed
 from nodes.gateway.services import Services
 from nodes.gateway.shard_reads import Fetched, ShardReads, TablePages
@@ -38,6 +38,7 @@ from nodes.sql.prepare import KEPT, may_be_stale, permit
 from nodes.sql.schema import TableDef
 from nodes.sql.sequences import State, initial
 
+UNIQUE_VIOLATION = "23505"
 PAGE_ROWS = 400  # on each shard; it locks each of them
 CLEAN_UP_TICKS, KNOWN_TICKS = 200, 40
 
@@ -55,6 +56,8 @@ class SchemaChanger:
         texts = [each.sql for each in statements]
         first = statements[0]
         self._request = Request(texts, around.shards, now_us, builder, times=first.times, session=first.session)
+        self._request.is_qualified = first.is_qualified
+        self._lock_timeout_ms = first.lock_timeout_ms
         self._has_staged = False
         self._begun: set[int] = set()  # the tables that passes have begun to write
         self._done: list[Pass] = []
@@ -81,6 +84,7 @@ class SchemaChanger:
 
     async def run(self, change: SchemaChange, steps: Steps) -> None:
         """Does everything that must come before the commit of `steps`."""
+        steps.session.lock_timeout_ms = self._lock_timeout_ms
         while True:
             version = -1
             try:
@@ -92,6 +96,11 @@ class SchemaChanger:
                     return await _define(change.commit, self._deadline, steps)
             except StalePlan as stale:
                 version = stale.version
+            except ConstraintViolation as error:
+                if not change.has_not_valid or error.info.sqlstate == UNIQUE_VIOLATION:
+                    raise
+                message = f"NOT VALID while existing rows violate a constraint ({error}): correct these rows first"
+                raise NotSupported(message) from None
             if version >= 0:
                 await self._statements.catch_up(version, self._deadline)
             change = await self.plan()
@@ -117,8 +126,15 @@ class SchemaChanger:
 
     async def _stage(self, commit: Commit) -> None:
         self._has_staged = True
-        await run_alone(self._gateway, self._user, self._deadline, partial(_define, commit, self._deadline))
+        await self._run_alone(partial(_define, commit, self._deadline))
         await self._statements.catch_up(commit.catalog[0].catalog + 1, self._deadline)
+
+    async def _run_alone(self, work: Work, age: bytes = b"") -> None:
+        async def limited(steps: Steps) -> None:
+            steps.session.lock_timeout_ms = self._lock_timeout_ms
+            await work(steps)
+
+        await run_alone(self._gateway, self._user, self._deadline, limited, age)
 
     # -- passes
 
@@ -154,13 +170,13 @@ class SchemaChanger:
     async def _pass_page(self, over: Pass, page: Fetched, counters: list[State], steps: Steps) -> list[State]:
         """Returns the states of the pass's sequences. A page that fails has written nothing."""
         if over.is_online:
-            await run_alone(self._gateway, self._user, self._deadline, partial(self._index, over, page))
+            await self._run_alone(partial(self._index, over, page))
             return counters
         found = await self._convert(over, page, counters)
         await self._reads(steps).check(found.checks)
         if found.steps:
             copy = partial(self._copy, over, page, counters, found)
-            await run_alone(self._gateway, self._user, self._deadline, copy, steps.session.age)
+            await self._run_alone(copy, steps.session.age)
         if found.is_converted and over.source.id not in self._request.converted:
             self._request.converted.append(over.source.id)
         return [new or old for new, old in zip(found.counters, counters, strict=True)]

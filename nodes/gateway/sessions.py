@@ -157,7 +157,7 @@ class Sessions:
         for open_ in list(self.open.values()):
             open_.session.tick()
             if open_.may_roll_back and around.now - open_.begun_at >= age_ticks:
-                open_.expire(f"it was open for {age_ticks * TICK_MS // 1000} s, which is the limit")
+                open_.expire(f"it was open for {age_ticks * TICK_MS // 1000} s, which is the limit", "25P04")
             elif not open_.is_busy and not open_.is_over and around.now - open_.used_at >= idle_ticks:
                 open_.expire(f"it was idle for {idle_ticks * TICK_MS // 1000} s")
         self.relays.tick()

@@ -36,14 +36,14 @@ _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", 
 def analyse(mirror: Mirror, key: Key, now_us: int = 0) -> Plan:
     """Returns the plan for the mirror's catalog. Raises PostgreSQL's error, or NotSupported. `now_us` is the time
     that the literal 'now' stands for."""
-    sql, style, in_pages, mirror.times = key
+    sql, style, in_pages, mirror.times, is_qualified = key
     try:
-        return _analyse(mirror, sql, style, in_pages, now_us)
+        return _analyse(mirror, sql, style, in_pages, is_qualified, now_us)
     finally:
         mirror.times = DEFAULT_TIMES
 
 
-def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
+def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, is_qualified: bool, now_us: int) -> Plan:
     given = text.read(sql, style)
     if given.kind != text.QUERY:
         listed = _constraints(mirror, given) if given.kind == text.CONSTRAINTS else None
@@ -52,11 +52,11 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, now_us: int) 
     with positioned(given):
         loaded = mirror.wanted(text.mentioned(given.sql))
         mirror.load(loaded)
-        plan, query = _describe(mirror, given.sql)
+        plan, query = _describe(mirror, given.sql, is_qualified)
     refuse_physical(mirror, query)
     if literals := time_literals(given.sql, query, now_us, mirror.times.zone):
         given = given.edited(literals)
-        plan, query = _describe(mirror, given.sql)
+        plan, query = _describe(mirror, given.sql, is_qualified)
     plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not literals
     table = _plan_fast(mirror, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(mirror, plan):
@@ -64,6 +64,8 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, now_us: int) 
     if plan.fast is None or (in_pages and not plan.changed) or _may_use_index(mirror, plan, table):
         _plan_gathered(mirror, plan, given.sql, loaded, in_pages and not given.is_explained)
     if given.is_explained:
+        if plan.changed and text.asks_to_analyze(sql):
+            raise NotSupported("EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE")
         plan.is_explained, plan.changed = True, []
     return plan
 
@@ -100,9 +102,10 @@ def positioned(given: text.Text) -> Iterator[None]:
         raise
 
 
-def _describe(mirror: Mirror, sql: str) -> tuple[Plan, Node]:
+def _describe(mirror: Mirror, sql: str, is_qualified: bool) -> tuple[Plan, Node]:
     connection = mirror.connection
-    connection.send(_PRINTING.format(setting_times(mirror.times), "", "rewritten"))
+    path = "SET LOCAL search_path = ''; " if is_qualified else ""
+    connection.send(_PRINTING.format(setting_times(mirror.times), path, "rewritten"))
     try:
         described = connection.describe(sql)
         printed = connection.trees[-1]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, ClassVar
 
@@ -70,7 +72,8 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
         mirror.connection.run(f"BEGIN; {clock(self.request.now_us, self.request.session)}; {started}")
         before, shard_by = _describe(mirror, known, ids), dict[str, tuple[str, ...]]()
         for number, sql in enumerate(self.request.statements):
-            given = run_ddl(mirror, number, sql, self.request.times)
+            with _without_search_path(mirror) if self.request.is_qualified else nullcontext():
+                given = run_ddl(mirror, number, sql, self.request.times)
             earlier, objects = objects, mirror.read_objects()
             if given.listed is not None:
                 shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
@@ -84,6 +87,14 @@ def starting(request: Request, concerned: list[TableDef]) -> str:
     sequences = [each for each in concerned if each.kind == SEQUENCE]
     values = [request.last_values.get(each.id, counter_of(each).first) for each in sequences]
     return setting(sequences, [State(value, True) for value in values])
+
+
+@contextmanager
+def _without_search_path(mirror: Mirror) -> Iterator[None]:
+    """After an error, the rollback restores the path."""
+    mirror.connection.run("SET LOCAL search_path = ''")
+    yield
+    mirror.connection.run("SET LOCAL search_path = DEFAULT")
 
 
 def words_of(request: Request) -> set[str]:

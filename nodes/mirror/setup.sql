@@ -339,6 +339,11 @@ CREATE FUNCTION pg_catalog.txstore_last_value(id regclass) RETURNS int8 STABLE L
     RETURN currval(id); EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN NULL;
 END $$;
 
+CREATE FUNCTION pg_catalog.txstore_constraint_comment(c pg_constraint) RETURNS text STABLE LANGUAGE sql
+    RETURN txstore_comment('CONSTRAINT ' || quote_ident(c.conname) || ' ON ' || CASE WHEN c.contypid = 0
+        THEN c.conrelid::regclass::text ELSE 'DOMAIN ' || c.contypid::regtype END,
+        obj_description(c.oid, 'pg_constraint'));
+
 -- Returns the columns of a table or a composite type, each with its part of the CREATE statement.
 CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
     SELECT coalesce(json_agg(json_build_object(
@@ -395,7 +400,8 @@ IF kind = 'table' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'file', relfilenode::int8, 'columns', txstore_columns(id),
         'needs', txstore_needs(id),
         'refused', CASE WHEN relhassubclass OR relispartition OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id)
-            THEN 'inheritance' WHEN relrowsecurity THEN 'row security' WHEN reloftype <> 0 THEN 'a typed table'
+            THEN 'inheritance' WHEN relrowsecurity OR relforcerowsecurity THEN 'row security'
+            WHEN reloftype <> 0 THEN 'a typed table' WHEN relreplident <> 'd' THEN 'REPLICA IDENTITY'
             WHEN relpersistence = 't' THEN 'a temporary table' WHEN relpersistence = 'u' THEN 'SET UNLOGGED'
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
             ELSE '' END,
@@ -403,6 +409,8 @@ IF kind = 'table' THEN RETURN (
             'sql', format('CONSTRAINT %I CHECK (%s)', conname, pg_get_expr(conbin, conrelid))) ORDER BY conname), '[]')
             FROM pg_constraint WHERE conrelid = id AND contype = 'c'),
         'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || (
+            SELECT coalesce(string_agg(txstore_constraint_comment(c), '' ORDER BY conname), '')
+            FROM pg_constraint AS c WHERE conrelid = id AND contype IN ('c', 'n')) || (
             SELECT coalesce(string_agg(format('; ALTER SEQUENCE %s OWNED BY %s.%I', objid::regclass, name, attname), ''
                 ORDER BY attnum), '')
             FROM pg_depend JOIN pg_sequence ON seqrelid = objid
@@ -422,7 +430,7 @@ ELSIF kind = 'index' THEN RETURN (
             FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash')),
         'script', CASE WHEN conname IS NULL THEN pg_get_indexdef(id) ELSE format('ALTER TABLE %s ADD CONSTRAINT %I %s',
             indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END
-            || txstore_comment('INDEX ' || name, obj_description(id, 'pg_class')))
+            || txstore_comment('INDEX ' || name, obj_description(id, 'pg_class')) || txstore_constraint_comment(c))
     FROM pg_index JOIN pg_class ON pg_class.oid = id JOIN pg_am ON pg_am.oid = relam
         LEFT JOIN pg_constraint AS c ON conrelid = indrelid AND conindid = id AND contype IN ('p', 'u')
     WHERE indexrelid = id);
@@ -431,7 +439,7 @@ ELSIF kind = 'foreign key' THEN RETURN (
         'parent_numbers', confkey, 'is_match_full', confmatchtype = 'f', 'sql_name', quote_ident(conname),
         'acts', confupdtype <> 'a' OR confdeltype <> 'a', 'timing', condeferrable::int + condeferred::int,
         'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,
-            regexp_replace(pg_get_constraintdef(id), ' NOT VALID$', '')))
+            regexp_replace(pg_get_constraintdef(id), ' NOT VALID$', '')) || txstore_constraint_comment(pg_constraint))
     FROM pg_constraint WHERE oid = id);
 ELSIF kind = 'sequence' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
@@ -468,7 +476,10 @@ ELSIF kind IN ('type', 'domain') THEN RETURN (
             'DEFAULT (' || pg_get_expr(typdefaultbin, 0) || ')', (
             SELECT string_agg(format('CONSTRAINT %I %s', conname, pg_get_constraintdef(oid)), ' ' ORDER BY conname)
             FROM pg_constraint WHERE contypid = id)) END
-        || txstore_comment('TYPE ' || id::regtype, obj_description(id, 'pg_type')))
+        || txstore_comment('TYPE ' || id::regtype, obj_description(id, 'pg_type')) || concat(
+            (SELECT string_agg(each ->> 'comment', '') FROM json_array_elements(txstore_columns(typrelid)) AS each),
+            (SELECT string_agg(txstore_constraint_comment(c), '' ORDER BY conname)
+                FROM pg_constraint AS c WHERE contypid = id)))
     FROM pg_type WHERE oid = id);
 ELSIF kind = 'schema' THEN RETURN json_build_object('sql_name', id::regnamespace, 'script',
     'CREATE SCHEMA ' || id::regnamespace || txstore_comment('SCHEMA ' || id::regnamespace,

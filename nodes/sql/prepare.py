@@ -24,7 +24,7 @@ LONG_BYTES = 2 << 20
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-Key = tuple[str, int, bool, TimeSettings]
+Key = tuple[str, int, bool, TimeSettings, bool]
 
 
 class Catalog(Protocol):
@@ -38,7 +38,7 @@ class Catalog(Protocol):
 def key_of(statement: Statement) -> Key:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
-    return statement.sql, style_of(statement.params), in_pages, statement.times
+    return statement.sql, style_of(statement.params), in_pages, statement.times, statement.is_qualified
 
 
 def has_long_values(statement: Statement) -> bool:

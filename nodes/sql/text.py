@@ -102,6 +102,24 @@ def with_conflict_target(sql: str, target: str) -> str:
     return sql
 
 
+def asks_to_analyze(sql: str) -> bool:
+    """Returns whether an EXPLAIN has the option ANALYZE."""
+    tokens = tokens_of(sql)
+    options = " ".join([token.word for token in tokens[: _explain_length(tokens)]])
+    return re.search(r"analy[sz]e(?! '?(false|off|0))", options) is not None
+
+
+def has_not_valid(sql: str) -> bool:
+    """Returns whether a clause of a schema change is NOT VALID. Within parentheses, `valid` would be a column."""
+    depth, before = 0, ""
+    for token in tokens_of(sql):
+        depth += (token.word == "(") - (token.word == ")")
+        if (before, token.word) == ("not", "valid") and not depth:
+            return True
+        before = token.word
+    return False
+
+
 def _creates_from_query(words: list[str]) -> bool:
     depth = 0
     for word in words if words[:2] == ["create", "table"] else ():
@@ -171,6 +189,8 @@ def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> 
     words = [token.word for token in tokens]
     if _creates_from_query(words):
         raise NotSupported("CREATE TABLE AS: create the table, and then use INSERT … SELECT")
+    if words[:2] == ["comment", "on"] and words[2] in ("database", "rule"):
+        raise NotSupported(f"COMMENT ON {words[2].upper()}")
     if words[:2] == ["create", "schema"] and {"create", "grant"} & set(words[2:]):
         raise NotSupported("statements within CREATE SCHEMA: send them as a list")
     if words[:2] == ["create", "schema"] and words[-3:-1] in (["schema", "authorization"], ["exists", "authorization"]):

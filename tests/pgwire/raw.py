@@ -59,8 +59,11 @@ class Raw:
         self.socket.close()
 
     def ask(self, *messages: bytes) -> list[str]:
-        """Returns the answers until ReadyForQuery or the end, without the parts in which servers differ."""
         self.socket.sendall(b"".join(messages))
+        return self.answers()
+
+    def answers(self) -> list[str]:
+        """Returns the answers until ReadyForQuery or the end, without the parts in which servers differ."""
         answers: list[str] = []
         while head := self._file.read(5):
             kind, body = chr(head[0]), self._file.read(int.from_bytes(head[1:], "big") - 4)

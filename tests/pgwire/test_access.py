@@ -129,7 +129,7 @@ def test_tls_binds_the_password_to_the_certificate(server: SqlServer, tmp_path: 
 def test_libpq_goes_on_to_the_next_host(server: SqlServer) -> None:
     hosts = {"host": f"{HOST},{HOST}", "port": f"{free_ports(1)[0]},{server.port}"}
     with server.connect(**hosts, target_session_attrs="read-write", options="-c statement_timeout=5s") as connection:
-        assert connection.execute("SHOW statement_timeout").fetchone() == ("5000",)
+        assert connection.execute("SHOW statement_timeout").fetchone() == ("5s",)
 
 
 @pytest.mark.long

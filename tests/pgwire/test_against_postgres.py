@@ -56,6 +56,25 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
         "SHOW nothing", "SHOW block_size", "SET statement_timeout = 'soon'", "DISCARD ALL", "SHOW application_name",
         "SET client_encoding = utf_8", "SHOW client_encoding",
     ],
+    "timeouts have units": [
+        each for value in ("1500", "'1.5min'", "'2d'", "'0s'", "-1", "'soon'", "'30d'")
+        for each in (f"SET lock_timeout = {value}", "SHOW lock_timeout")
+    ],
+    "the reset commands of pools": [
+        "SET lock_timeout = 5", "SET SESSION AUTHORIZATION DEFAULT; RESET ALL; CLOSE ALL; UNLISTEN *",
+        "SET LOCAL SESSION AUTHORIZATION DEFAULT", "SET session_authorization TO DEFAULT", "SET ROLE NONE",
+        "RESET ROLE", "RESET SESSION AUTHORIZATION", "DISCARD SEQUENCES; DISCARD TEMPORARY; DISCARD PLANS",
+        "DEALLOCATE ALL", "DISCARD ALL", "DISCARD ALL x", "SELECT set_config('lock_timeout', '1s', 'on')",
+        "SHOW lock_timeout",
+    ],
+    "an empty search path": [
+        ALL, "SET search_path = ''", ALL, ADD, "DROP TABLE kids", "CREATE TABLE lost ()",
+        "SELECT count(*) FROM public.t", "RESET search_path",
+    ],
+    "the lock of pg_dump": [
+        "BEGIN READ ONLY", "LOCK t, ONLY public.kids IN ACCESS SHARE MODE NOWAIT",
+        "LOCK TABLE nothing IN ACCESS SHARE MODE", "END",
+    ],
     "cursors": [
         f"DECLARE c CURSOR FOR {ALL}", "BEGIN", f"DECLARE c CURSOR FOR {ALL}", f"DECLARE h CURSOR WITH HOLD FOR {ALL}",
         "FETCH c", "DELETE FROM t WHERE id = 3", "MOVE 1 IN c", "FETCH FORWARD 5 FROM c", "FETCH c", "SAVEPOINT s",

@@ -127,10 +127,12 @@ def test_a_pass_checks_the_values_that_the_rows_will_have(store: Store) -> None:
     assert store.ask("ALTER TABLE g ALTER p SET EXPRESSION AS (id)") == REFUSED
 
 
-def test_not_valid_does_not_postpone_a_check(store: Store) -> None:
+def test_not_valid_is_refused_if_it_would_have_to_spare_a_row(store: Store) -> None:
     store.do("UPDATE t SET b = NULL WHERE id = 9")
-    assert store.ask("ALTER TABLE t ADD CHECK (a < 20) NOT VALID") == CHECK
-    assert store.ask("ALTER TABLE t ADD NOT NULL b NOT VALID") == "23502"
+    assert store.ask("ALTER TABLE t ADD CHECK (a < 20) NOT VALID") == REFUSED
+    assert store.ask("ALTER TABLE t ADD CHECK (a < 20)") == CHECK
+    assert store.ask("ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p NOT VALID") == REFUSED
+    assert store.ask("ALTER TABLE t ADD NOT NULL b NOT VALID") == REFUSED
     store.do("ALTER TABLE t ADD CHECK (a <= 20) NOT VALID")
 
 

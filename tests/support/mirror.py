@@ -85,7 +85,7 @@ class Schema:
 
     def plan(self, sql: str, style: int = NUMBERED) -> Plan:
         """Raises a StoreError."""
-        return with_mirror(self.engine, 0, lambda mirror: analyse(mirror, (sql, style, False, DEFAULT_TIMES)))
+        return with_mirror(self.engine, 0, lambda mirror: analyse(mirror, (sql, style, False, DEFAULT_TIMES, False)))
 
     def bind(self, sql: str, params: Params | None = None, number: int = 0) -> Bound:
         return Binder(self.plan(sql, style_of(params or []))).bind(number, params or [], self.shards)

@@ -47,6 +47,9 @@ _STRING = re.compile(
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
 _SETTINGS = re.compile("current_setting|pg_settings|pg_show_all_settings|pg_client_encoding", re.I)
+_ALTERED = re.compile(r"alter \S+ (if exists )?(only )?\S+ (\. \S+ )*(\* )?")
+_DESTRUCTIVE = re.compile(r"(drop|rename|set schema) |alter (?:column )?+\S+ (drop|type|set data type|set expression) ")
+_RESTART = re.compile(r"(?!add |owned )(?:alter (?:column )?+\S+ )?+(?:\S+ )*?(restart) ")
 
 
 class Command(NamedTuple):
@@ -64,6 +67,7 @@ class Command(NamedTuple):
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
     reads_settings: bool = False
+    destroys: str = ""  # names the part of a schema change that removes or replaces something
 
     @property
     def count(self) -> int:
@@ -143,7 +147,26 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
     found = Command(sql, offset + start, kind, tag, marks, own if keeps else (), reads_catalogs, returns_rows)
     if found.count > MOST_PARAMETERS:
         raise refusal("42P02", f"there is no parameter ${found.count}")
+    found = found._replace(destroys=_destructive_part(words, tag)) if kind == DDL else found
     return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found
+
+
+def _destructive_part(words: list[str], tag: str) -> str:
+    """Returns the name of a schema change that loses values, a definition or a name, and otherwise ""."""
+    if words[0] in ("drop", "truncate"):
+        return tag
+    if words[:3] == ["create", "or", "replace"] and tag == "CREATE VIEW":
+        return "CREATE OR REPLACE VIEW"
+    depth, outer = 0, list[str]()
+    for word in words:
+        if not depth:
+            outer.append("quoted " if word[-1] in "\"'$" else f"{word} ")
+        depth += (word in ("(", "[")) - (word in (")", "]"))
+    head = _ALTERED.match(text := "".join(outer).replace(" u & quoted", " quoted").replace(" uescape quoted", ""))
+    for action in text[head.end() :].split(", ") if head else ():
+        if found := _DESTRUCTIVE.match(action) or _RESTART.match(action):
+            return f"{tag} ... {(found[1] or found[2]).upper()}"
+    return ""
 
 
 def _long_command(text: str, tokens: Sequence[Token]) -> Command:

@@ -40,6 +40,7 @@ class Conversation:
     def __init__(self, channel: Channel, session: Session) -> None:
         self._channel, self._session = channel, session
         self._is_skipping = False  # after an error in the extended protocol, until Sync
+        self._has_executed = False  # since the last ReadyForQuery
         self._undescribed: Portal | None = None  # its Describe waits for the Execute that follows
 
     async def run(self) -> None:
@@ -54,6 +55,7 @@ class Conversation:
             return False
         if kind not in _BEGIN_NOTHING:
             self._session.notifications.set_idle(False)
+            self._session.start_timeouts()
         if kind not in _HANDLERS:
             raise Fatal(f"invalid frontend message type {kind[0]}")
         if not self._is_skipping or kind == SYNC:
@@ -96,8 +98,17 @@ class Conversation:
             self._channel.send(messages.framed(b"S", messages.strings(name, value, encoding=settings.encoding)))
         block = self._session.transactions.block
         self._session.notifications.set_idle(block is None)
+        self._has_executed = False
         self._channel.send(messages.framed(b"Z", b"I" if block is None else b"E" if block.is_failed else b"T"))
         await self._channel.flush()
+        self._session.timeouts.on_idle(block is not None)
+
+    def _retried(self, found: Sequence[Command], attempt: Callable[[], Awaitable[None]]) -> Awaitable[None]:
+        """Runs the commands, and again after a conflict if their transaction has no earlier ones."""
+        is_first = not self._has_executed and self._session.transactions.block is None
+        self._has_executed = True
+        may_repeat = is_first and (len(found) == 1 or all(map(_is_undone_by_rollback, found)))
+        return self._session.retries.run(attempt) if may_repeat else attempt()
 
     # -- the simple protocol
 
@@ -108,11 +119,13 @@ class Conversation:
         if not found:
             self._channel.send(messages.EMPTY)
         with self._session.user.reserving(size):
-            await self._run_all(found)
+            await self._retried(found, partial(self._run_all, found))
 
     async def _run_all(self, found: Sequence[Command]) -> None:
         session, tail = self._session, _start_of_tail(found)
         for at, command in enumerate(found):
+            if at:
+                session.start_timeouts()
             if at == tail and self._may_run_together(found[at:]):
                 session.refuse_if_failed(command)
                 for rows in await session.transactions.run_together(found[at:], is_alone=True):
@@ -121,9 +134,9 @@ class Conversation:
             if command.marks:
                 raise refusal("42P02", f"there is no parameter {command.marks[0].word}")
             is_alone = at == len(found) - 1 and not (command.kind == WRITE and self._may_lack_characters(command))
-            rows = await own.execute(session, portal := Portal(Prepared(command, []), is_alone=is_alone))
+            rows = await own.execute(session, Portal(Prepared(command, []), is_alone=is_alone))
             count = await self._send_rows(rows)
-            await (self._end_implicit_block() if portal.is_alone else self._channel.take_turns())
+            await (self._end_implicit_block() if at == len(found) - 1 else self._channel.take_turns())
             self._complete(rows, count)
 
     async def _split(self, text: str) -> tuple[Sequence[Command], int]:
@@ -251,23 +264,37 @@ class Conversation:
             return
         self._session.refuse_if_failed(command)
         try:
-            if is_first := portal.rows is None:
-                await self._start(portal, command, most)
-            if undescribed is portal:
-                await self._describe(portal)
-            count = await self._send_rows(portal.rows, portal.formats, most)
-            if is_first and not portal.rows.is_over:
-                await self._session.keep(name, portal)
+            await self._retried(
+                [command], partial(self._execute, name, portal, portal.rows is None, undescribed is portal, most)
+            )
         except StoreError:
             self._session.portals.drop(name)
             raise
+
+    async def _execute(self, name: str, portal: Portal, is_first: bool, describes: bool, most: int) -> None:
+        """Does not leave the commit to a Sync that follows, which could not run the statement again."""
+        if is_first:
+            await self._start(portal, portal.statement.command, most)
+        if describes:
+            await self._describe(portal)
+        count = await self._send_rows(portal.rows, portal.formats, most)
+        if is_first and not portal.rows.is_over:
+            await self._session.keep(name, portal)
         self._complete(portal.rows, count)
+        block = self._session.transactions.block
+        if (
+            block is not None
+            and block.open is not None
+            and not block.is_explicit
+            and await self._channel.is_sync_next()
+        ):
+            await self._end_implicit_block()
 
     async def _start(self, portal: Portal, command: Command, most: int) -> None:
         """A write must not commit before its rows are sent, if sending them can fail."""
         may_not_fit = most > 0 or portal.may_fail_after_running or self._may_lack_characters(command)
         may_fail = command.kind == WRITE and command.returns_rows and may_not_fit
-        portal.is_alone = _may_wait(portal) and not may_fail and await self._channel.next_type() == SYNC
+        portal.is_alone = _may_wait(portal) and not may_fail and await self._channel.is_sync_next()
         portal.rows = await own.execute(self._session, portal)
 
     async def _on_close(self, fields: Fields) -> None:
@@ -303,6 +330,10 @@ def _start_of_tail(found: Sequence[Command]) -> int:
     while at and not found[at - 1].tokens and (found[at - 1].kind == DDL) == (found[-1].kind == DDL):
         at -= 1
     return at
+
+
+def _is_undone_by_rollback(command: Command) -> bool:
+    return command.tag in ("SET", "RESET", "SHOW", "NOTIFY") or (command.kind != DDL and not command.tokens)
 
 
 def _may_wait(portal: Portal) -> bool:

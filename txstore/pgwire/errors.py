@@ -5,6 +5,7 @@ from __future__ import annotations
 from nodes import ids
 from nodes.errors import (
     DID_NOT_HAPPEN,
+    TIME_UP,
     BadRequest,
     NotFound,
     StoreError,
@@ -13,7 +14,8 @@ from nodes.errors import (
     Unavailable,
 )
 
-RETRY = "40001"
+RETRY, CANCELLED = "40001", "57014"
+STATEMENT_TIMEOUT = "statement timeout"
 _FIELDS = {
     "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
     "routine": "R",
@@ -32,8 +34,8 @@ def refusal(sqlstate: str, message: str, hint: str = "") -> BadRequest:
     return BadRequest(message, sqlstate=sqlstate, detail={"hint": hint})
 
 
-def cancelled() -> BadRequest:
-    return refusal("57014", "canceling statement due to user request")
+def cancelled(reason: str = "user request") -> BadRequest:
+    return refusal(CANCELLED, f"canceling statement due to {reason}")
 
 
 def fields_of(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
@@ -47,6 +49,8 @@ def fields_of(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
         fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
         if ids.is_key(info.transaction):
             fields["H"] = "Send it again under the same idempotency key."
+    elif sqlstate == CANCELLED or (info.conflict is not None and info.conflict.cause == TIME_UP):
+        fields["C"] = CANCELLED
     elif _may_retry(error) and is_partly_committed:
         fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
     elif _may_retry(error):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from nodes.errors import BadRequest, NotSupported
 from nodes.requests import Column, Result
 from txstore.pgwire.commands import CONSTANT, OWN, Command, Words
+from txstore.pgwire.settings import is_on
 from txstore.pgwire.statements.notifications import NOTIFY
 from txstore.pgwire.store.rows import Rows
 from txstore.pgwire.store.transactions import Params
@@ -45,7 +46,7 @@ def calls_in(command: Command, params: Params, pid: int) -> list[Call]:
             while words.take(","):
                 calls.append(_call(words, pid))
             if words.take(_PG_DUMP) and calls[0].arguments[:1] == ["name"]:
-                calls[0].arguments[0] = "restrict_nonsystem_relation_kind"
+                calls[0] = calls[0]._replace(function=_PG_DUMP)
             words.end()
             return calls
     return []
@@ -70,6 +71,8 @@ def _call(words: Words, pid: int) -> Call:
 
 
 async def answer(session: Session, calls: list[Call]) -> Rows:
+    if calls[0].function == _PG_DUMP:  # a session does not have that setting
+        return Rows("SELECT", Result([each.column for each in calls]), is_counted=True)
     if any(each.function == "pg_listening_channels" for each in calls):
         if len(calls) > 1:
             raise NotSupported("pg_listening_channels beside other columns")
@@ -82,7 +85,7 @@ async def answer(session: Session, calls: list[Call]) -> Rows:
 async def _value(session: Session, function: str, arguments: list[str | None]) -> str | None:
     match function, arguments:
         case "set_config", [str(name), value, is_local]:
-            session.set(name.lower(), value, is_local in ("true", "t"))
+            session.set(name.lower(), value, is_on("is_local", is_local or "off"))
             return await session.show(name.lower())
         case "current_setting", [str(name), *missing_ok]:
             return await session.show(name.lower(), may_miss=missing_ok in (["true"], ["t"]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 
 from nodes.client.aio import Cluster
 from nodes.errors import NotSupported, StoreError, TooManyRequests
@@ -14,12 +15,14 @@ from txstore.pgwire import settings as names
 from txstore.pgwire.commands import DDL, Command
 from txstore.pgwire.errors import Fatal, refusal
 from txstore.pgwire.portals import Portal, Prepared
+from txstore.pgwire.retries import Retries
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.statements import advisory, notifications, session_views
 from txstore.pgwire.statements.listening import Hub
 from txstore.pgwire.store.rows import Rows, size_of_columns
 from txstore.pgwire.store.transactions import Params, Transactions
 from txstore.pgwire.store.user_types import UserTypes
+from txstore.pgwire.timeouts import Timeouts
 from txstore.pgwire.users import LONG_BYTES, Kept, User
 from txstore.pgwire.wire import messages, types
 from txstore.pgwire.wire.binary import Codecs
@@ -38,9 +41,9 @@ class Session:
         channel.turns = user.turns
         self.settings = Settings(user.account.name, number)
         locks = advisory.Locks(user, client, self._on_lock_lost)
-        self.transactions = Transactions(
-            user, self.settings, client, locks, lambda *it: channel.send(messages.notice(*it))
-        )
+        self.transactions = Transactions(user, self.settings, client, locks, self._warn)
+        self.timeouts = Timeouts(self.settings, self.terminate)
+        self.retries = Retries(user, channel, self.settings, self.transactions)
         self.notifications = notifications.Notifications(user, number, channel, self.settings, self.transactions, hub)
         self.statements, self.portals = Kept[Prepared](user), Kept[Portal](user)
         self.user_types = UserTypes(user, self.transactions)
@@ -48,6 +51,7 @@ class Session:
 
     async def close(self) -> None:
         self._release_message()
+        self.timeouts.stop()
         self.notifications.stop()
         self.statements.clear()
         self.portals.clear()
@@ -55,6 +59,15 @@ class Session:
         await self.transactions.roll_back()
         for of_transaction in (True, False):
             await self.transactions.locks.release(of_transaction)
+
+    def _warn(self, severity: str, sqlstate: str, message: str) -> None:
+        if self.settings.wants(severity):
+            self.channel.send(messages.notice(severity, sqlstate, message))
+
+    def start_timeouts(self) -> None:
+        """Call it when a statement begins."""
+        self.timeouts.on_statement()
+        self.transactions.interrupts.start_clock()
 
     def _on_lock_lost(self) -> None:
         """In PostgreSQL, a session loses its advisory locks only together with its connection."""
@@ -64,10 +77,10 @@ class Session:
         """Cancels the statement that is running, if there is one."""
         self.transactions.interrupts.interrupt()
 
-    def terminate(self, reason: str) -> None:
+    def terminate(self, reason: str, sqlstate: str = "57P01") -> None:
         """Rolls back and ends the connection. The client first learns the outcome of a commit that is under way."""
         words = f"{reason}; the connection ends, and the outcome of a commit that has got no answer is unknown"
-        self.channel.ask_to_end(messages.error(Fatal(words, "57P01").fields))
+        self.channel.ask_to_end(messages.error(Fatal(words, sqlstate).fields))
         self.transactions.interrupts.abandon()
 
     async def message(self) -> tuple[bytes, bytes]:
@@ -117,10 +130,10 @@ class Session:
             data = await self.user.convert(size, encode)
             with self.user.holding(2 * len(data)):  # the socket's buffer has a copy
                 self.channel.send(data)
-                await self.channel.take_turns()
+                await (self.user.turns.take() if self.retries.holds_back(len(data)) else self.channel.take_turns())
 
     async def _advisory(self, call: advisory.Call, params: Params) -> Rows:
-        transactions, seconds = self.transactions, self.settings.timeout_ms / 1000
+        transactions, seconds = self.transactions, self.settings.timeouts_ms[names.LOCK_TIMEOUT] / 1000 or inf
         transactions.require_writer()
         key = await transactions.evaluate(call.key, params)
         run = partial(transactions.locks.run, call, key, seconds)
@@ -162,6 +175,7 @@ class Session:
             else:
                 await self.transactions.roll_back()
         finally:
+            self.timeouts.stop()
             self.notifications.end_block()
             for name, portal in self.portals:
                 if not portal.is_held or (portal.is_new and not is_committed):
@@ -208,6 +222,10 @@ class Session:
         self.transactions.enter()
         if name == "transaction_read_only":
             self.transactions.set_read_only(names.is_on(name, value or "off"))
+            return
+        if name == "session_authorization":
+            if value not in (None, self.settings[name]):
+                raise NotSupported("SET SESSION AUTHORIZATION to another user: connect as that user")
             return
         self.settings.set(name, value, is_local)
         if name in (names.AS_OF, names.STALENESS, names.SHARD) and self.settings[name] not in ("", "0"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from functools import lru_cache
 
 from nodes import zones
 from nodes.client import arguments
@@ -15,19 +16,27 @@ from txstore.pgwire.errors import refusal
 from txstore.pgwire.wire import encodings
 
 MOST_TIMEOUT_MS = 1_800_000
+MAX_DURATION_MS = 2**31 - 1
 MOST_CHARACTERS = 200
 AS_OF, STALENESS, KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
 LAST_TRANSACTION, COMMITS_BEFORE_DDL = "txstore.last_transaction", "txstore.commit_before_ddl"
 SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
+IDLE_IN_TRANSACTION, IDLE_SESSION = "idle_in_transaction_session_timeout", "idle_session_timeout"
+LOCK_TIMEOUT, TRANSACTION_TIMEOUT = "lock_timeout", "transaction_timeout"
 REPORTED = (
     "application_name", "client_encoding", "DateStyle", READ_ONLY, "in_hot_standby", "integer_datetimes",
     "IntervalStyle", "is_superuser", "server_encoding", "server_version", "session_authorization",
     "standard_conforming_strings", "TimeZone",
 )  # fmt: skip
 
-_UNITS_MS = {"": 1, "ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000}
-_SWITCHES = {**dict.fromkeys(("on", "true", "yes", "1"), "on"), **dict.fromkeys(("off", "false", "no", "0"), "off")}
+_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1, "": 1, "us": 0.001}
+_SWITCHES = {
+    **dict.fromkeys(("on", "true", "t", "yes", "y", "1"), "on"),
+    **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
+}
+_TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
+_LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
 _DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
 _DATE_FORMS = {"iso": "ISO", "sql": "SQL", "postgres": "Postgres", "german": "German"}
@@ -59,14 +68,27 @@ def is_on(name: str, text: str) -> bool:
     return _switch(text) == "on"
 
 
+@lru_cache(maxsize=100)
 def _milliseconds(text: str) -> int:
-    if (found := re.fullmatch(r" *(\d{1,10}) *([a-z]*) *", text, re.ASCII)) is None:
+    if (found := re.fullmatch(r" *(\d{1,10}(?:\.\d*)?|\.\d+) *([a-z]*) *", text, re.ASCII)) is None:
         raise ValueError(text)
-    return int(found[1]) * _UNITS_MS[found[2]]
+    return round(float(found[1]) * _UNITS_MS[found[2]])
 
 
-def _duration(most_ms: int, text: str) -> str:
-    return str(min(_milliseconds(text), most_ms))
+def _timeout(text: str) -> str:
+    """Returns it in the largest unit that divides it, as PostgreSQL shows it."""
+    if (ms := _milliseconds(text)) > MAX_DURATION_MS:
+        raise ValueError(text)
+    return next(f"{ms // size}{unit}" for unit, size in _UNITS_MS.items() if ms % size == 0) if ms else "0"
+
+
+def _float_digits(text: str) -> str:
+    """All positive values mean the shortest text that is exact."""
+    if not -15 <= int(text) <= 3:
+        raise ValueError(text)
+    if int(text) < 1:
+        raise NotSupported(f"the value {text!r}: floats are always shown exactly, so round them in the query")
+    return str(int(text))
 
 
 def _date_style(text: str, current: str) -> str:
@@ -79,10 +101,8 @@ def _date_style(text: str, current: str) -> str:
     return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in words else order)}"
 
 
-def _interval_style(text: str) -> str:
-    if text.lower() not in _INTERVAL_STYLES:
-        raise ValueError(text)
-    return text.lower()
+def _one_of(values: tuple[str, ...]) -> Check:
+    return lambda text: values[values.index(text.lower())]
 
 
 def _search_path(text: str) -> str:
@@ -96,30 +116,38 @@ _FIXED = {
     "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
 }  # fmt: skip
 _SERIALIZABLE = _only("serializable", "serializable|repeatable read|read (un)?committed")
-_WITHOUT_EFFECT = {
-    "extra_float_digits": "1", "client_min_messages": "notice", "lock_timeout": "0", "transaction_timeout": "0",
-    "idle_in_transaction_session_timeout": "0", "row_security": "on", "check_function_bodies": "on", "jit": "off",
-    "default_tablespace": "", "default_table_access_method": "heap", "synchronize_seqscans": "on", "work_mem": "32MB",
-    "synchronous_commit": "on", "escape_string_warning": "on", "xmloption": "content",
-    "restrict_nonsystem_relation_kind": "", "default_transaction_deferrable": "off",
+_SPEED_HINTS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
+# Both values mean the same here, as they do in a PostgreSQL that has no policies, no functions, only standard strings,
+# and no read-only transaction that can fail.
+_EQUIVALENT = {
+    "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
+    "default_transaction_deferrable": "off",
 }  # fmt: skip
 _SETTABLE: dict[str, tuple[str, Check]] = {
-    **{name: (value, str) for name, value in _WITHOUT_EFFECT.items()},
+    **{name: (value, str) for name, value in _SPEED_HINTS.items()},
+    **{name: (value, _switch) for name, value in _EQUIVALENT.items()},
+    **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
+    "client_min_messages": ("notice", _one_of(_LEVELS)),
+    "default_table_access_method": _only("heap", "heap"),
+    "default_tablespace": _only("", "|pg_default"),
+    "extra_float_digits": ("1", _float_digits),
+    "role": _only("none", "none"),
+    "xmloption": _only("content", "content"),
     "application_name": ("", str),
     "bytea_output": _only("hex", "hex"),
     "client_encoding": ("UTF8", encodings.canonical),
     "datestyle": ("ISO, MDY", str),
     "default_transaction_isolation": _SERIALIZABLE,
     "transaction_isolation": _SERIALIZABLE,
-    "intervalstyle": ("postgres", _interval_style),
+    "intervalstyle": ("postgres", _one_of(_INTERVAL_STYLES)),
     "standard_conforming_strings": _only("on", "on|true"),
     "timezone": ("UTC", zones.canonical),
     "search_path": ('"$user", public', _search_path),
-    "statement_timeout": ("60000", lambda text: _duration(MOST_TIMEOUT_MS, text)),
+    "statement_timeout": ("1min", _timeout),
     READ_ONLY: ("off", _switch),
     AS_OF: ("", str),
     SHARD: ("", str),
-    STALENESS: ("0", lambda text: _duration(MOST_STALENESS_MS, text)),
+    STALENESS: ("0", lambda text: str(min(_milliseconds(text), MOST_STALENESS_MS))),
     KEY: ("", arguments.key),
     COMMITS_BEFORE_DDL: ("off", _switch),
 }
@@ -128,9 +156,12 @@ Saved = tuple[dict[str, str], dict[str, str]]
 
 
 class Settings:
-    """Names are in lower case. `facts` are settings that the client cannot change. `times` and `encoding` follow from
+    """Names are in lower case. `facts` are settings that the client cannot change. The other attributes follow from
     the settings, and are kept because every statement needs them. So are the `identities`, which are the
-    `Statement.session` of a reader and of a writer."""
+    `Statement.session` of a reader and of a writer.
+
+    `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
+    each of its requests, such as a batch of COPY. The nodes get the longer `timeout_ms`, because they give up early."""
 
     def __init__(self, user: str, pid: int) -> None:
         self.identities = [json.dumps({"user": user, "pid": pid, "role": role}) for role in ("reader", "writer")]
@@ -146,6 +177,13 @@ class Settings:
         self.encoding = encodings.ENCODINGS[self["client_encoding"]]
         given = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in given])
+        self.hides_public = "public" not in self["search_path"]
+        self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
+        timeout_ms = _milliseconds(self["statement_timeout"])
+        is_chosen = any("statement_timeout" in each for each in (self._local, self._changed, self._initial))
+        self.statement_timeout_ms = timeout_ms if is_chosen else 0
+        self.request_timeout_ms = min(timeout_ms or MOST_TIMEOUT_MS, MOST_TIMEOUT_MS)
+        self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MOST_TIMEOUT_MS)
 
     def __contains__(self, name: str) -> bool:
         return name in _SETTABLE or name in _FIXED or name in self.facts
@@ -172,7 +210,10 @@ class Settings:
         value = _checked(name, self[name] if text is None and name in self else text or "", self)
         value = self._initial.get(name, _SETTABLE[name][0]) if text is None else value
         others = {each: kept for each, kept in self._local.items() if each != name}
-        self.restore((self._changed, others | {name: value}) if is_local else (self._changed | {name: value}, others))
+        changed = self._changed | {name: value}
+        if text is None:
+            del changed[name]
+        self.restore((self._changed, others | {name: value}) if is_local else (changed, others))
 
     def saved(self) -> Saved:
         return self._changed, self._local
@@ -194,9 +235,9 @@ class Settings:
         self._reported, self._may_differ = values, False
         return found
 
-    @property
-    def timeout_ms(self) -> int:
-        return int(self["statement_timeout"]) or MOST_TIMEOUT_MS
+    def wants(self, severity: str) -> bool:
+        """Returns whether the client wants notices of this severity."""
+        return _LEVELS.index(severity.lower()) >= _LEVELS.index(self["client_min_messages"])
 
 
 def _checked(name: str, text: str, settings: Settings) -> str:

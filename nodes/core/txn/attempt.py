@@ -157,6 +157,7 @@ class Attempt:
         then: Callable[[Any], None],
         last: Mapping[str, Last] = {},
         only_read: bool = False,
+        lock_timeout_ms: int = 0,
     ) -> None:
         self.txn = txn
         self.age = age
@@ -167,6 +168,7 @@ class Attempt:
         self._sender = sender
         self._accept = accept
         self._then = then
+        self._lock_timeout_ms = lock_timeout_ms
         self._parts = {shard: _Part(fragments, last.get(shard, Last())) for shard, fragments in parts.items()}
         self._finish = COMMIT if self.home in parts else CONFIRM if only_read else PREPARE
         self._seen_ts = 0
@@ -336,6 +338,7 @@ class Attempt:
         part = self._parts[shard]
         left_ms = int((self.deadline - self._sender.now) * TICK_MS * SHARD_MARGIN)
         message = Execute(self.txn, self.age, self._sender.node, self._finish, part.fragments, left_ms, *part.last)
+        message.lock_timeout_ms = self._lock_timeout_ms
         part.sent_to = self._sender.to_leader(shard, message)
         part.sent_at = self._sender.now
         part.was_sent = part.was_sent or part.sent_to != 0

@@ -45,6 +45,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
 
     In an interactive transaction, this is step `number` at the shard, counted from 1. It builds on the images of step
     `keep` (0: none). `term` repeats the first `Held` (0: none yet), and `saved` lists the steps of savepoints.
+    The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
     """
 
     txn: bytes
@@ -57,6 +58,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     keep: int = 0
     term: int = 0
     saved: tuple[int, ...] = ()
+    lock_timeout_ms: int = 0
 
 
 class Voted(msgspec.Struct, array_like=True, tag=2):

@@ -390,9 +390,19 @@ class Participant:
         for active in [a for a in self.active.values() if a.deadline <= now and a.state in ENDABLE]:
             if self.active.get(active.txn) is active and active.state in ENDABLE:
                 self._end(active, TIMED_OUT, self.locks.blocker_of(active.txn))
+        for active in [a for a in self.active.values() if a.has_waited_too_long(now)]:
+            if active.state == LOCKING and (blocker := self.locks.blocker_of(active.txn)) is not None:
+                self._on_lock_timeout(active, blocker)
         if now % WOUND_AGAIN_TICKS == 0:
             self.wound_again(self.locks.waiting())
         self.run()
+
+    def _on_lock_timeout(self, active: Active, blocker: tuple[bytes, Node]) -> None:
+        """Only the statement fails, so an interactive transaction can go back to a savepoint."""
+        active.stop_waiting(self.host.now)
+        self._granted.extend(self.locks.withdraw(active.txn))
+        error = self.row_locking.timed_out(active, blocker)
+        self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
 
     def unlead(self) -> None:
         """Discards all running transactions. Their gateways ask the next leader under the same id."""

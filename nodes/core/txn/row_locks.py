@@ -197,6 +197,15 @@ class RowLocking:
         """Takes all these locks if they are free, and otherwise none."""
         return self._locks.is_free(active.txn, active.age, need) and self._locks.request(active.txn, active.age, need)
 
+    def timed_out(self, active: Active, blocker: tuple[bytes, Node]) -> ErrorInfo:
+        """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""
+        winner, table = ids.to_text(blocker[0]), self._state.engine.table(blocker[1][0])
+        name = "" if table is None else table.name
+        hint = "The statement has changed nothing. Try again when that transaction has ended."
+        detail = {"more": f'It waited for the transaction {winner} in relation "{name}".', "hint": hint}
+        conflict = ConflictInfo(winner, name, [], active.lock_timeout_ms, NOT_AVAILABLE, hint)
+        return LockNotAvailable("canceling statement due to lock timeout", conflict=conflict, detail=detail).info
+
     def _not_available(self, active: Active, fragment: Fragment, need: LockNeed) -> ErrorInfo:
         ((table_id, _),) = fragment.tables
         table = self._state.engine.table(table_id)

@@ -48,6 +48,7 @@ class Session:
         self.txn = txn
         self.age = age
         self.state = OPEN
+        self.lock_timeout_ms = 0  # applies to the next steps; see Execute
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
         self.shards: dict[str, ShardSteps] = {}
         self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
@@ -148,7 +149,9 @@ class Session:
         left_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_MARGIN)
         gateway, last = self._sender.node, (asked.number, asked.keep, asked.term)
         saved = tuple(sorted({each.get(shard, 0) for each in self.savepoints.values()} - {0}))
-        message = Execute(self.txn, self.age, gateway, HOLD, asked.fragments, left_ms, *last, saved)
+        message = Execute(
+            self.txn, self.age, gateway, HOLD, asked.fragments, left_ms, *last, saved, self.lock_timeout_ms
+        )
         asked.sent_to = self._sender.to_leader(shard, message)
         asked.sent_at = self._sender.now
         self._sender.note(steps.SENT, self.txn, shard, asked.sent_to)

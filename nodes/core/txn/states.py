@@ -54,7 +54,7 @@ class Active:
     __slots__ = (
         "age", "asked", "ddl", "deadline", "earlier", "finish", "floor", "fragments", "gateway", "held", "images",
         "kept", "locks_rows", "number", "refusal", "rows", "seen_ts", "since", "state", "stop", "term", "txn",
-        "waited", "waits_since", "early_outcome", "spared_by",
+        "waited", "waits_since", "early_outcome", "spared_by", "lock_timeout_ms",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, term: int = 0) -> None:
@@ -86,6 +86,7 @@ class Active:
         self.spared_by: list[bytes] = []  # older transactions that could not wound it while it was CONFIRMING
         self.waits_since, self.waited = -1, 0  # the start of this lock wait (-1: none); the ticks of earlier ones
         self.deadline = now + max(1, message.timeout_ms // TICK_MS)
+        self.lock_timeout_ms = message.lock_timeout_ms
         if message.number:
             self.number, self.held = message.number, None
             self.kept = {n: kept for n, kept in self.kept.items() if n in message.saved or n == message.keep}
@@ -93,6 +94,10 @@ class Active:
 
     def waits(self, now: int) -> None:
         self.waits_since = now
+
+    def has_waited_too_long(self, now: int) -> bool:
+        """The tick in which the wait began does not count, so that the timeout never comes early."""
+        return self.waits_since >= 0 and 0 < self.lock_timeout_ms <= (now - self.waits_since - 1) * TICK_MS
 
     def stop_waiting(self, now: int) -> None:
         if self.waits_since >= 0:

@@ -22,6 +22,7 @@ from nodes.sql.ddl.passes import Pass, Passes
 from nodes.sql.gather.planner import lean
 from nodes.sql.schema import SYSTEM_TABLE, Origin, TableDef
 from nodes.sql.sequences import State
+from nodes.sql.text import has_not_valid
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -39,6 +40,7 @@ class Request(msgspec.Struct, array_like=True):
     session: str = ""  # as in `Statement`
     last_values: dict[int, int] = {}
     converted: list[int] = []
+    is_qualified: bool = False  # see `Statement`
 
 
 class SchemaChange(msgspec.Struct, array_like=True):
@@ -51,6 +53,7 @@ class SchemaChange(msgspec.Struct, array_like=True):
     stages: bool = False
     passes: list[Pass] = []
     unread: list[TableDef] = []
+    has_not_valid: bool = False
 
 
 def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNames) -> SchemaChange:
@@ -76,9 +79,8 @@ def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNam
         if compared.old[id].id in request.converted:
             put[id] = replace(put[id], origin=Origin(compared.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
-    return SchemaChange(
-        commit_of(request.shards, entries, [*put.values(), *others], dropped + abandoned), changed, passes=passes
-    )
+    commit = commit_of(request.shards, entries, [*put.values(), *others], dropped + abandoned)
+    return SchemaChange(commit, changed, passes=passes, has_not_valid=any(map(has_not_valid, request.statements)))
 
 
 def plan_clean_up(request: Request, entries: Entries) -> SchemaChange:

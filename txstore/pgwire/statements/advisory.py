@@ -85,7 +85,7 @@ class Locks:
         if "try" in call.function:
             return "t" if await self._lock(name, use, 0.0) else "f"
         if not await self._lock(name, use, seconds):
-            raise refusal("57014", "canceling statement due to statement timeout: the advisory lock is not free")
+            raise refusal("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
         return ""
 
     def keep_for_transaction(self) -> None:

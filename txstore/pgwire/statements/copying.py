@@ -24,6 +24,7 @@ from txstore.pgwire.wire.copy_formats import MALFORMED, Binary, Csv, Format, Opt
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
 MOST_NAME_CHARACTERS = 200
 
+_MEANINGLESS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
@@ -74,11 +75,11 @@ def _parsed(sql: str) -> Command:
 
 def _options(words: Words, options: Options) -> Options:
     """Reads the options in parentheses, or in the old form without them."""
-    escape = None
+    escape, given = None, set[str]()
     words.take("with")
     is_listed = words.take("(")
     while words.peek() not in ("", ")"):
-        name = words.name()
+        given.add(name := words.name())
         words.take("as")
         is_bare = words.peek() in (",", ")") if is_listed else name in ("csv", "binary", "header", "freeze")
         value = "on" if is_bare else words.value() or ""
@@ -102,6 +103,9 @@ def _options(words: Words, options: Options) -> Options:
     if is_listed:
         words.expect(")")
     words.end()
+    for name in _MEANINGLESS.get(options.format, ()):
+        if name in given and (name != "header" or options.has_header):
+            raise NotSupported(f"the option {name.upper()} of COPY in the {options.format} format")
     if escape not in (None, options.quote) or options.quote == (options.delimiter or ","):
         raise NotSupported("COPY with an ESCAPE that differs from QUOTE, or with a QUOTE that is the delimiter")
     return options
@@ -130,7 +134,7 @@ async def _copy_out(session: Session, query: Command, options: Options, is_alone
         raise NotSupported("COPY of a statement without RETURNING")
     format = await _format(session, options, [types.oid_of(each) for each in rows.columns])
     channel.send(messages.copy_begins(b"H", options.format == "binary", len(rows.columns)))
-    if options.has_header and options.format != "binary":
+    if options.has_header:
         channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
     start = format.start  # drivers expect it in one message with the first row
     async for batch in rows.batches():
@@ -147,7 +151,7 @@ def _copy_data(format: Format, start: bytes, rows: list[Row]) -> bytes:
 
 
 async def _copy_in(session: Session, table: str, targets: list[Target], options: Options) -> int:
-    channel, transactions = session.channel, session.transactions
+    transactions = session.transactions
     names = f"({', '.join(each.sql for each in targets)})" if targets else ""
     values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
     source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
@@ -155,8 +159,7 @@ async def _copy_in(session: Session, table: str, targets: list[Target], options:
     transactions.refuse_if_read_only(insert)
     oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
     format, count = await _format(session, options, oids), 0
-    channel.send(messages.copy_begins(b"G", options.format == "binary", len(targets)))
-    await channel.flush()
+    await session.retries.begin_copy(messages.copy_begins(b"G", options.format == "binary", len(targets)))
     async for batch in _batches(session, format):
         _check_widths(batch, len(targets), table, count + 1)
         await session.user.check()
@@ -206,7 +209,7 @@ async def _batches(session: Session, format: Format) -> AsyncIterator[list[Row]]
 
 async def _pieces(session: Session) -> list[memoryview]:
     """Returns the data of the client's next message, with the first piece last. An empty piece is the end."""
-    kind, body = await session.message()
+    kind, body = await session.retries.copy_message(session.message)
     if kind == b"f":
         reason = messages.Fields(body, encoding=session.settings.encoding).string()
         raise refusal("57014", f"COPY from stdin failed: {reason:.200}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable
 
 from nodes.errors import NotSupported
@@ -18,9 +19,11 @@ from txstore.pgwire.store.rows import Rows
 from txstore.pgwire.wire import types
 
 _LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
+(_FIND_TABLES,) = commands.split("SELECT count(pg_catalog.regclass(t)) FROM json_array_elements_text($1::text::json) t")
 _PHRASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
-    "session authorization": "session_authorization", "schema": "search_path",
+    "session authorization": "session_authorization", "authorization": "session_authorization",
+    "schema": "search_path", "xml option": "xmloption",
 }  # fmt: skip
 
 
@@ -110,11 +113,17 @@ async def _release(session: Session, words: Words, _: Portal) -> Rows:
 
 
 async def _lock(session: Session, words: Words, _: Portal) -> Rows:
-    """pg_dump asks for the weakest lock, which a snapshot does not need."""
-    while not words.take("in access share mode"):
-        if not words.peek():
-            raise NotSupported("LOCK TABLE: every transaction is serializable, and FOR UPDATE locks rows")
-        words.next()
+    """pg_dump asks for the weakest lock, so that its tables stay as they are. A snapshot does that without a lock."""
+    words.take("table")
+    tables, block = _tables(words), session.transactions.enter()
+    if not (words.take("in access share mode") and block.is_read_only):
+        raise NotSupported("LOCK TABLE: every transaction is serializable, and FOR UPDATE locks rows")
+    words.take("nowait")
+    words.end()
+    if not block.is_explicit:
+        raise refusal("25P01", "LOCK TABLE can only be used in transaction blocks")
+    await session.transactions.snapshot()
+    await session.transactions.run(_FIND_TABLES, [json.dumps(tables)], is_alone=False)
     return Rows("LOCK TABLE")
 
 
@@ -127,16 +136,22 @@ async def _set(session: Session, words: Words, _: Portal) -> Rows:
             session.set(names.READ_ONLY, str(is_read_only), is_local=False)
         return Rows("SET")
     is_local = words.take("local", "session") == "local"
+    if words.take("transaction snapshot"):
+        raise NotSupported(f"SET TRANSACTION SNAPSHOT: set {names.AS_OF} to the other session's txstore.snapshot")
     if words.take("transaction"):
         if (is_read_only := _access_mode(words)) is not None:
             session.transactions.set_read_only(is_read_only)
         return Rows("SET")
     name, values = _setting_name(words), list[str]()
     words.take("to", "=")
-    if not words.take("default", "local"):
+    if not (words.take("default") or (name == "timezone" and words.take("local"))):
         while not values or words.take(","):
             values.append(words.value() or "")
     words.end()
+    if name not in session.settings and name != "transaction_read_only":
+        if "." not in name or name.startswith("txstore."):
+            await session.show(name)  # raises an error if PostgreSQL does not know it either
+        raise NotSupported(f'changing the setting "{name}": docs/connecting.md lists those that a session has')
     session.set(name, ", ".join(values) if values else None, is_local)
     return Rows("SET")
 
@@ -147,7 +162,7 @@ async def _reset(session: Session, words: Words, _: Portal) -> Rows:
     session.transactions.enter()
     if name == "all":
         session.settings.restore(({}, {}))
-    elif name not in ("role", "session_authorization"):  # these never change
+    else:
         session.set(name, None, is_local=False)
     return Rows("RESET")
 
@@ -159,7 +174,8 @@ async def _show(session: Session, words: Words, _: Portal) -> Rows:
 
 
 async def _discard(session: Session, words: Words, _: Portal) -> Rows:
-    what = words.expect("all", "plans", "sequences", "temp", "temporary")
+    what = words.expect("all", "plans", "sequences", "temp", "temporary").replace("temporary", "temp")
+    words.end()
     if what == "all":
         if session.transactions.has_begun:
             raise refusal("25001", "DISCARD ALL cannot run inside a transaction block")
@@ -255,6 +271,19 @@ _COMMANDS: dict[str, Callable[[Session, Words, Portal], Awaitable[Rows]]] = {
     "execute": _execute, "deallocate": _deallocate, "declare": cursors.declare,
     "close": cursors.close, "copy": _copy,
 }  # fmt: skip
+
+
+def _tables(words: Words) -> list[str]:
+    """Reads a list of tables, and returns their names as they are written."""
+    tables = list[str]()
+    while not tables or words.take(","):
+        words.take("only")
+        start = words.at
+        while words.name() and words.take("."):
+            pass
+        tables.append(words.text_since(start))
+        words.take("*")
+    return tables
 
 
 def _setting_name(words: Words) -> str:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from nodes.client.aio import Transaction
 from nodes.errors import StoreError
+from nodes.requests import Result
 from txstore.pgwire.settings import Saved
 
 
@@ -54,6 +56,12 @@ class Block:
     commit_ts: int = 0
     now_us: int = field(default_factory=clock_us)
     open: Transaction | None = None
+    step: asyncio.Task[list[Result]] | None = None  # a statement after a savepoint, which may outlast its timeout
     loss: StoreError | None = None
     savepoints: list[Savepoint] = field(default_factory=list)
     orders: list[Order] = field(default_factory=list)
+
+    def on_step_done(self, step: asyncio.Task[list[Result]]) -> None:
+        self.step = None
+        if not step.cancelled():
+            step.exception()  # asyncio would log an error that comes after the timeout

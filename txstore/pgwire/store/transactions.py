@@ -13,7 +13,8 @@ DDL and queries of the system catalogs are always requests of their own. A snaps
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -32,10 +33,11 @@ from txstore.pgwire.store.rows import Rows
 from txstore.pgwire.users import User
 
 MOST_SAVEPOINTS = 1_000
+LATER_MS = 200  # a shard gives up a statement's wait for a lock this long after its client was told of the timeout
 ROLLBACK_S = 2.0  # after that, the node's idle timeout ends the transaction
 
 _LAST = Command("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
-(_ANY_READ,) = split("SELECT count(*) FROM txstore_tables WHERE name = ''")
+(_ANY_READ,) = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")
 
 Params = Sequence[str | None]
 Warn = Callable[[str, str, str], None]
@@ -48,7 +50,8 @@ class Transactions:
         self.block: Block | None = None
         self.is_partly_committed = False  # DDL has done that to the current block, or to the one that has just ended
         self.client, self.locks, self.warn = client, locks, warn
-        self.interrupts = Interrupts(client)
+        self.interrupts = Interrupts(client, settings)
+        self.begun_count = 0  # of interactive transactions
         self._user, self._settings = user, settings
         self._age = ""  # a transaction that has lost a conflict passes its priority on to the next
 
@@ -57,6 +60,7 @@ class Transactions:
     async def describe(self, command: Command) -> Result:
         """Returns the result's columns and the `description`, without running the statement."""
         statement = Statement(command.sql, is_described=True, times=self._settings.times)
+        statement.is_qualified = self._settings.hides_public
         result: Result = (await self._one_shot(self._reading([statement]), [command])).results[0]
         if command.literals and result.description is not None:
             del result.description.parameters[command.count :]
@@ -91,7 +95,6 @@ class Transactions:
     async def _read_catalogs(
         self, block: Block | None, command: Command, statement: Statement, described: Result
     ) -> Result:
-        statement.is_qualified = "public" not in self._settings["search_path"]
         if block is not None and block.is_read_only:
             await self.snapshot()
         if block is None or not block.snapshot or not object_ids.are_used(statement, described.columns):
@@ -130,6 +133,8 @@ class Transactions:
         """A block may consist of several requests, so it keeps the time of its transaction itself."""
         settings, block = self._settings, self.block
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
+        statement.is_qualified = settings.hides_public
+        statement.lock_timeout_ms = settings.timeouts_ms[names.LOCK_TIMEOUT]
         statement.session = settings.identities[self._user.account.may_write]
         if command.reads_settings:
             is_read_only = block.is_read_only if block and self.has_begun else self._is_read_only()
@@ -197,14 +202,25 @@ class Transactions:
         if self._settings[names.KEY] and command.kind == WRITE:
             hint = "Send its statements in one query without parameters, or one statement without RETURNING."
             raise refusal("0A000", f"{names.KEY} does not apply to an interactive transaction", hint)
+        step = self._shielded_step if block.savepoints else self._step
         try:
-            return (await self.interrupts.interruptible(lambda: self._step(block, statement)))[0]
+            return (await self.interrupts.interruptible(lambda: step(block, statement)))[0]
         except StoreError as error:
             self._age = str(error.info.detail.get("age", self._age))
-            if error.info.sqlstate == "57014" and isinstance(error, BadRequest):  # the node is still running it
+            is_running = error.info.sqlstate == "57014" and isinstance(error, BadRequest)
+            if is_running and not (block.savepoints and self.interrupts.has_timed_out):
                 await self._end(block)
                 block.loss = refusal("40000", "the transaction was rolled back, because its statement was cancelled")
             raise command.located(error) from None
+
+    def _shielded_step(self, block: Block, statement: Statement) -> Awaitable[list[Result]]:
+        """Only a rollback of the whole transaction can stop a step. So after a timeout, this one goes on until the
+        nodes give it up, and ROLLBACK TO waits for that."""
+        wait_ms = self._settings.request_timeout_ms + LATER_MS
+        statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
+        block.step = asyncio.create_task(self._step(block, statement))
+        block.step.add_done_callback(block.on_step_done)
+        return asyncio.shield(block.step)
 
     async def _step(self, block: Block, statement: Statement) -> list[Result]:
         if block.open is None:
@@ -226,6 +242,7 @@ class Transactions:
             if not age:
                 raise
             return await self._begin()  # the age is too old
+        self.begun_count += 1
         return transaction
 
     def _is_read_only(self) -> bool:
@@ -248,8 +265,9 @@ class Transactions:
         """A schema change is a transaction of its own, and would wait for the locks of the session's open one."""
         if block.has_written or block.savepoints:
             self._refuse_unasked("a schema change cannot follow a write or a savepoint in its transaction")
-        if any(each.tag == "TRUNCATE TABLE" for each in commands):
-            self._refuse_unasked("TRUNCATE commits at once, so it cannot be part of a transaction; DELETE can")
+        if loss := next((each.destroys for each in commands if each.destroys), ""):
+            message = f"{loss} cannot run inside a transaction block, because a rollback could not undo it"
+            self._refuse_unasked(message, "Send it alone and without BEGIN")
         block.has_lost_locks |= block.open is not None
         await self._commit(block)
         self.is_partly_committed = True
@@ -259,9 +277,9 @@ class Transactions:
         for each in block.savepoints:
             each.number = -1
 
-    def _refuse_unasked(self, words: str) -> None:
+    def _refuse_unasked(self, words: str, advice: str = "Commit first") -> None:
         if self._settings[names.COMMITS_BEFORE_DDL] == "off":
-            raise refusal("25001", words, f"Commit first, or SET {names.COMMITS_BEFORE_DDL} = on.")
+            raise refusal("25001", words, f"{advice}, or SET {names.COMMITS_BEFORE_DDL} = on.")
 
     # -- blocks
 
@@ -341,6 +359,9 @@ class Transactions:
                 self.warn("WARNING", "01000", "the schema changes of this transaction were not undone")
 
     async def _end(self, block: Block) -> None:
+        if block.step is not None:
+            block.step.cancel()
+            await asyncio.wait([block.step])
         transaction, block.open = block.open, None
         if transaction is not None:
             transaction.timeout = ROLLBACK_S
@@ -363,6 +384,8 @@ class Transactions:
         """Returns the time at which the savepoint was made."""
         block = self._explicit("ROLLBACK TO SAVEPOINT")
         del block.savepoints[_place(block, name) + 1 :]
+        if block.step is not None:
+            await asyncio.wait([block.step])
         if block.loss is not None:
             raise block.loss
         savepoint = block.savepoints[-1]

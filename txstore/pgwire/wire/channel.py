@@ -17,6 +17,8 @@ from txstore.pgwire.wire.messages import CLOSE, FLUSH, SYNC
 READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
 _AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
 
+Position = tuple[int, int]  # the number of writes, and that of the messages which were sent since the last one
+
 
 class Closed(Exception):
     """The client has gone."""
@@ -36,7 +38,7 @@ class Channel(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
         self._unsent: list[bytes] = []
-        self._unsent_bytes = self._wanted = self._read_since_farewell = 0
+        self._unsent_bytes = self._wanted = self._read_since_farewell = self._writes = 0
         self._is_full = self._is_paused = False
         self._farewell = b""
         self._waiter: asyncio.Future[None] | None = None
@@ -59,6 +61,16 @@ class Channel(asyncio.Protocol):
         """Returns the type of the next message, and leaves the message unread."""
         await self._fill(1)
         return bytes(self._received[:1])
+
+    async def is_sync_next(self) -> bool:
+        """Looks past Flush and Close, which some drivers send in between, but only at what has already arrived."""
+        await self._fill(1)
+        at = 0
+        for _ in _AFTER_COMMIT:
+            if (kind := self._received[at : at + 1]) not in (FLUSH, CLOSE) or len(self._received) < at + 5:
+                break
+            at += 1 + int.from_bytes(self._received[at + 1 : at + 5], "big")
+        return kind == SYNC
 
     async def next_length(self) -> int:
         await self._fill(5)
@@ -96,6 +108,18 @@ class Channel(asyncio.Protocol):
         self._unsent_bytes += len(message)
 
     @property
+    def position(self) -> Position:
+        return self._writes, len(self._unsent)
+
+    def take_back(self, position: Position) -> bool:
+        """Drops the messages after `position`. Returns False if the client may already have some."""
+        writes, count = position
+        if writes == self._writes:
+            del self._unsent[count:]
+            self._unsent_bytes = sum(map(len, self._unsent))
+        return writes == self._writes
+
+    @property
     def has_room(self) -> bool:
         return not self._is_full and not self._transport.is_closing()
 
@@ -120,6 +144,7 @@ class Channel(asyncio.Protocol):
     def _write(self) -> None:
         self._transport.write(b"".join(self._unsent))
         self._unsent, self._unsent_bytes = [], 0
+        self._writes += 1
 
     def close(self) -> None:
         """Sends what the kernel takes at once, and drops the rest."""

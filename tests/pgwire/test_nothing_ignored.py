@@ -1,0 +1,203 @@
+"""Checks that timeouts, settings and clauses work or are refused, and that the server retries what it can."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import errors
+
+from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
+from tests.support.sql_server import SqlServer
+from tests.support.tiers import long
+from tests.support.waiting import eventually
+from txstore.pgwire.commands import split
+from txstore.pgwire.wire.messages import framed
+
+Connection = psycopg.Connection[Any]
+
+BLOCKED = "UPDATE t SET n = 2 WHERE id = 1"
+ROWS = [(1, 0), (2, 0)]
+
+
+@pytest.fixture(scope="module")
+def tables(server: SqlServer) -> None:
+    with server.connect() as connection:
+        connection.execute("""CREATE TABLE t (id int PRIMARY KEY, n int);
+            CREATE TABLE kids (id int PRIMARY KEY, t int REFERENCES t, later int REFERENCES t INITIALLY DEFERRED)""")
+
+
+@pytest.fixture
+def holder(server: SqlServer, tables: None) -> Iterator[Connection]:
+    """Yields a session whose transaction has locked the first row."""
+    with server.connect() as holder:
+        holder.execute("DELETE FROM kids; DELETE FROM t; INSERT INTO t VALUES (1, 0), (2, 0)")
+        holder.execute("BEGIN; UPDATE t SET n = 1 WHERE id = 1")
+        yield holder
+        holder.execute("ROLLBACK")
+
+
+def sqlstate(connection: Connection, sql: str) -> str | None:
+    try:
+        connection.execute(sql)
+    except psycopg.Error as error:
+        return error.sqlstate
+    return None
+
+
+def rows(connection: Connection) -> list[Any]:
+    return connection.execute("TABLE t ORDER BY id").fetchall()
+
+
+# -- timeouts
+
+TIMEOUTS = [("lock_timeout", "55P03"), ("statement_timeout", "57014")]
+
+
+@pytest.mark.parametrize(("setting", "expected"), TIMEOUTS)
+def test_a_timeout_ends_every_wait_for_a_lock(holder, connection: Connection, setting: str, expected: str) -> None:
+    holder.execute("SELECT pg_advisory_xact_lock(39)")
+    waits = [
+        BLOCKED,
+        f"BEGIN; {BLOCKED}",
+        "TABLE t FOR UPDATE",
+        "ALTER TABLE t ADD a int",
+        "SELECT pg_advisory_lock(39)",
+    ]
+    for sql in waits:
+        assert sqlstate(connection, f"SET {setting} = 100; {sql}") == expected, sql
+        connection.execute("ROLLBACK")
+    holder.execute("ROLLBACK")
+    assert connection.execute("TABLE t ORDER BY id FOR UPDATE").fetchall() == ROWS
+
+
+@pytest.mark.parametrize(("setting", "expected"), TIMEOUTS)
+def test_a_savepoint_outlasts_a_timeout(holder, connection: Connection, setting: str, expected: str) -> None:
+    connection.execute("BEGIN; DELETE FROM t WHERE id = 2; SAVEPOINT s")
+    assert sqlstate(connection, f"SET {setting} = 100; {BLOCKED}") == expected
+    connection.execute("ROLLBACK TO s; COMMIT")
+    assert rows(connection) == ROWS[:1]
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN", long("BEGIN; SAVEPOINT s")])
+def test_the_statement_timeout_ends_a_computation(holder, connection: Connection, begin: str) -> None:
+    for sql in ("SELECT pg_sleep(600)", "INSERT INTO t SELECT 3, 3 FROM pg_sleep(600)"):
+        with pytest.raises(errors.QueryCanceled, match="statement timeout"):
+            connection.execute(f"SET statement_timeout = 200; {begin}; {sql}")
+        connection.execute("ROLLBACK TO s; ROLLBACK" if "SAVEPOINT" in begin else "ROLLBACK")
+    assert rows(connection) == ROWS
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("SET idle_session_timeout = 50", "57P05"),
+        ("BEGIN; DELETE FROM t WHERE id = 2; SET idle_in_transaction_session_timeout = 50", "25P03"),
+        ("BEGIN READ ONLY; SET transaction_timeout = 50", "25P04"),
+        (f"SET transaction_timeout = 50; {BLOCKED}", "25P04"),
+    ],
+)
+def test_a_timeout_ends_the_session(server: SqlServer, holder, connection, sql: str, expected: str) -> None:
+    with closing(server.connect()) as victim, closing(Raw(victim)) as raw:
+        assert [*raw.ask(query(sql)), *raw.answers()][-1] == f"E {expected}"
+    holder.execute("ROLLBACK")
+    assert connection.execute("TABLE t ORDER BY id FOR UPDATE").fetchall() == ROWS
+
+
+def test_a_session_that_works_is_not_idle(connection: Connection) -> None:
+    with closing(Raw(connection)) as raw:
+        raw.ask(query("SET idle_session_timeout = 100"), query("SELECT pg_sleep(0.2); RESET ALL"))
+        assert raw.answers()[-1] == "Z b'I'"
+
+
+# -- schema changes in transactions
+
+DESTRUCTIVE = [
+    "DROP TABLE t CASCADE", "TRUNCATE t CASCADE", "ALTER TABLE t DROP n", "ALTER TABLE t ALTER n TYPE bool USING true",
+    'ALTER TABLE IF EXISTS ONLY public."t" ADD a numeric(1, 0), DROP COLUMN n', "ALTER TABLE t RENAME TO u",
+    'ALTER TABLE U&"t" * ALTER COLUMN "a b" SET DATA TYPE text', "ALTER SEQUENCE s CACHE 1 RESTART WITH 1",
+    "ALTER TABLE ONLY (t) ALTER id SET CACHE 1 RESTART", "CREATE OR REPLACE VIEW v AS SELECT 1", "DROP SCHEMA s",
+]  # fmt: skip
+HARMLESS = [
+    "ALTER TABLE t ADD type text DEFAULT ', drop it', ADD restart int", "ALTER TABLE rename ALTER restart SET NOT NULL",
+    "ALTER TABLE t ALTER COLUMN type SET DEFAULT 1", "CREATE TABLE u (a int, drop int)", "CREATE INDEX ON t (n)",
+]  # fmt: skip
+
+
+def test_a_transaction_cannot_destroy_what_its_rollback_would_not_bring_back(holder, connection: Connection) -> None:
+    holder.execute("ROLLBACK")
+    for sql in DESTRUCTIVE:
+        for script in (f"BEGIN; {sql}", f"{sql}; SELECT 1 / 0", f"BEGIN; CREATE TABLE u (); {sql}"):
+            assert sqlstate(connection, script) == "25001", script
+            connection.execute("ROLLBACK")
+    with closing(Raw(connection)) as raw:
+        assert "E 25001" in raw.ask(parse(DESTRUCTIVE[0]), bind(), execute(), parse("SELECT 1 / 0"), SYNC)
+        assert "E 42P01" in raw.ask(parse("DROP TABLE u"), bind(), execute(), FLUSH, SYNC), "it is alone"
+    assert rows(connection) == ROWS
+    assert not [sql for sql in HARMLESS if split(sql)[0].destroys]
+
+
+# -- settings and clauses
+
+
+def test_what_would_have_no_effect_is_refused(connection: Connection, tables: None) -> None:
+    refused = [
+        "SET extra_float_digits = 0", "SET xmloption = document", "SET default_tablespace = fast", "SET ROLE other",
+        "SET restrict_nonsystem_relation_kind = 'view'", "SET SESSION AUTHORIZATION other", "SET app.tenant = 1",
+        "SET TRANSACTION SNAPSHOT '1'", "LOCK t IN ACCESS SHARE MODE", "COPY t TO STDOUT (QUOTE '|')",
+        "EXPLAIN ANALYZE DELETE FROM t", "EXPLAIN (ANALYZE) WITH d AS (DELETE FROM t) SELECT 1",
+        "ALTER TABLE t FORCE ROW LEVEL SECURITY", "ALTER TABLE t REPLICA IDENTITY NOTHING",
+        "COMMENT ON DATABASE txstore IS 'lost'",
+    ]  # fmt: skip
+    assert {sql: sqlstate(connection, sql) for sql in refused} == dict.fromkeys(refused, "0A000")
+    connection.execute("EXPLAIN (ANALYZE false) DELETE FROM t; EXPLAIN ANALYZE TABLE t")
+
+
+def test_client_min_messages_hides_notices(connection: Connection) -> None:
+    notices: list[str] = []
+    connection.add_notice_handler(lambda notice: notices.append(notice.severity))
+    connection.execute("SET client_min_messages = warning; COMMIT; SET client_min_messages = error; COMMIT")
+    assert notices == ["WARNING"]
+
+
+def test_comments_on_constraints_and_fields_are_kept(connection: Connection) -> None:
+    connection.execute("""CREATE DOMAIN d AS int CONSTRAINT k CHECK (true); CREATE TYPE pair AS (a int);
+        CREATE TABLE c (id int CONSTRAINT p PRIMARY KEY CONSTRAINT f REFERENCES c CONSTRAINT k CHECK (id > 0))""")
+    connection.execute("INSERT INTO c VALUES (1)")
+    targets = [*(f"CONSTRAINT {name} ON c" for name in "pfk"), "CONSTRAINT k ON DOMAIN d", "COLUMN pair.a"]
+    connection.execute("; ".join(f"COMMENT ON {each} IS 'kept'" for each in targets))
+    assert connection.execute("SELECT count(*) FROM pg_description WHERE description = 'kept'").fetchall() == [(5,)]
+
+
+# -- conflicts
+
+ADD = "INSERT INTO kids VALUES (1, 1) RETURNING id"
+ADD_LATER = "INSERT INTO kids VALUES (1, NULL, 1) RETURNING repeat('x', 100000)"  # it loses during its commit
+DATA = [framed(b"d", b"1\t\\N\t1\n"), framed(b"c")]
+AUTOCOMMITS = {
+    "binary": [parse(ADD), bind(results=(1,)), describe("P"), execute(), SYNC],
+    "commit": [parse(ADD_LATER), bind(results=(1,)), execute(), SYNC],
+    "portal": [parse(ADD), bind(portal="p"), execute("p", 5), SYNC],
+    "encoding": [query(f"SET NAMES 'latin1'; {ADD}")],
+    "several": [query(f"SELECT 1; {ADD}")],
+    "EXECUTE": [query("EXECUTE adding")],
+    "COPY TO": [query(f"COPY ({ADD_LATER}) TO STDOUT")],
+    "COPY FROM": [query("COPY kids FROM STDIN"), *DATA],
+    "extended COPY": [parse("COPY kids FROM STDIN"), bind(), execute(), SYNC, *DATA, SYNC],
+}
+
+
+@pytest.mark.parametrize("name", AUTOCOMMITS)
+def test_the_client_does_not_notice_a_conflict_outside_a_transaction(server, holder, connection, name: str) -> None:
+    """The statement writes its row and waits for the holder, which is older and then takes that row from it."""
+    with closing(server.connect()) as loser, closing(Raw(loser)) as raw:
+        raw.ask(query(f"PREPARE adding AS {ADD}"))
+        raw.socket.sendall(b"".join(AUTOCOMMITS[name]))
+        eventually(lambda: sqlstate(connection, "SELECT FROM kids WHERE id = 1 FOR SHARE NOWAIT") == "55P03")
+        holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
+        answers = raw.answers()
+        assert connection.execute("DELETE FROM kids").rowcount == 1
+        assert answers == raw.ask(*AUTOCOMMITS[name])

@@ -1,0 +1,99 @@
+"""Checks that every kind of request gives up its wait for a lock after its lock timeout, and blocks nobody then."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from nodes.requests import Reply, Statement
+from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
+from tests.sim.operations import Operation
+from tests.sim.scripting import staged, told, until
+from tests.sim.simulation import Simulation
+from tests.sim.timeline import MS
+
+LIMIT_MS = 300
+
+
+class Client:
+    """Asks the gateway of n1."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation, self.driver = simulation, simulation.cluster.drivers()[0]
+
+    def send(self, sql: str, limit_ms: int = 0) -> Operation:
+        operation = Operation(len(self.simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
+        operation.request.statements[0].lock_timeout_ms = limit_ms
+        return self.simulation.send(operation)
+
+    def ask(self, sql: str, limit_ms: int = 0) -> Any:
+        return told(self.simulation, self.send(sql, limit_ms))
+
+    def answer(self, found: list[Any]) -> Any:
+        self.driver.wake()
+        until(self.simulation, lambda: found)
+        return found[0]
+
+    def begin(self, sql: str) -> str:
+        self.driver.gateway.sessions.begin(0, b"", (found := list[Any]()).append)
+        id: str = self.answer(found).id
+        self.call(id, RUN, Statement(sql))
+        return id
+
+    def call(self, id: str, verb: int, *statements: Statement) -> Any:
+        self.driver.gateway.sessions.within(
+            Within(0, id, verb, 0, list(statements), "s"), (found := list[Any]()).append
+        )
+        return self.answer(found)
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[Client]:
+    client = Client(Simulation(7, "calm"))
+    with closing(client.simulation.cluster):
+        for sql in ("CREATE TABLE t (id INT PRIMARY KEY, a INT)", "INSERT INTO t SELECT generate_series(1, 9), 0"):
+            assert isinstance(client.ask(sql), Reply)
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def holder(client: Client) -> Iterator[None]:
+    id = client.begin("UPDATE t SET a = 1 WHERE id = 1")
+    yield
+    assert client.call(id, ROLLBACK) == []
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE t SET a = 2 WHERE id = 1",
+        "UPDATE t SET a = 2",
+        "INSERT INTO t VALUES (1) ON CONFLICT DO NOTHING",
+        "SELECT * FROM t FOR SHARE",
+        "ALTER TABLE t ADD b INT",
+        "ALTER TABLE t ADD CHECK (a < 9)",
+        "CREATE INDEX ON t (a)",
+    ],
+)
+def test_a_request_gives_up_and_those_behind_it_go_on(client: Client, sql: str) -> None:
+    waiting = client.send(sql, LIMIT_MS)
+    client.simulation.cluster.run(LIMIT_MS * MS)
+    assert not waiting.told
+    behind = client.send("UPDATE t SET a = 0 WHERE id IN (2, 3, 4, 5, 6, 7, 8, 9)")
+    assert told(client.simulation, waiting).info.sqlstate == "55P03"
+    assert isinstance(told(client.simulation, behind), Reply)
+    assert not staged(client.driver)
+
+
+def test_a_transaction_keeps_its_locks_and_goes_on_from_a_savepoint(client: Client) -> None:
+    id = client.begin("UPDATE t SET a = 5 WHERE id IN (2, 3, 4, 5, 6, 7, 8, 9)")
+    client.call(id, SAVE)
+    assert client.call(id, RUN, Statement("DELETE FROM t", lock_timeout_ms=LIMIT_MS)).info.sqlstate == "55P03"
+    for key in range(2, 10):
+        assert client.ask(f"DELETE FROM t WHERE id = {key}", 1).info.sqlstate == "55P03"
+    client.call(id, BACK_TO)
+    assert isinstance(client.call(id, COMMIT), Reply)
+    assert client.ask("SELECT count(*) FROM t WHERE a = 5").results[0].rows == [[8]]
