@@ -7,7 +7,6 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.pgwire.test_tools import run
 from tests.support.sql_server import SqlServer
 
 
@@ -43,11 +42,3 @@ def test_a_transaction_has_one_time_and_each_statement_its_own(connection: psyco
     first = connection.execute("SELECT now(), statement_timestamp(), pg_sleep(0.002)").fetchone()
     second = connection.execute("SELECT now(), statement_timestamp(), 'now'::timestamptz").fetchone()
     assert first[0] == second[0] == second[2] <= first[1] < second[1]
-
-
-def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServer) -> None:
-    script = "CREATE TABLE dated (day date DEFAULT current_date);\n\\d dated\n\\dt+\n\\l+\n\\du\n"
-    shown = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=script)
-    assert "CURRENT_DATE" in shown
-    assert "0 bytes" not in shown
-    assert "mirror" not in shown

@@ -59,6 +59,14 @@ def test_psql_describes_a_table(server: SqlServer) -> None:
     assert "txstore_tables" not in shown
 
 
+def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServer) -> None:
+    script = "CREATE TABLE dated (day date DEFAULT current_date);\n\\d dated\n\\dt+\n\\l+\n\\du\n"
+    shown = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=script)
+    assert "CURRENT_DATE" in shown
+    assert "0 bytes" not in shown
+    assert "mirror" not in shown
+
+
 def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
     script = "".join(code for code, _ in examples(ROOT / "docs" / "connecting.md", "sql"))
     shown = run("psql", "-At", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=f"{script}TABLE wallets")
