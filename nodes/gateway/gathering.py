@@ -156,7 +156,7 @@ class Gathering:
         for at, fetched in scans.items():
             rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
         blocks = Blocks(self._gateway.sequences, plan, reads.deadline, is_dry=bound.is_explained)
-        await blocks.begin()
+        await blocks.begin(reads if self._past else None, self._asker)
         seed, as_json = self._gateway.statements.seed(), bound.from_json and is_last and not bound.is_explained
         while True:
             work = Evaluate(

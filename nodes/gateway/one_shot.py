@@ -174,8 +174,10 @@ class OneShot:
         If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read."""
         plan = partial(self._gateway.statements.plan, self.request.statements, now_us, self.user, self._deadline)
         self.bounds = []
+        is_for_tools = any(each.is_described or each.is_qualified for each in self.request.statements)
         try:
-            self.bounds = await plan()
+            if not is_for_tools or self._gateway.catalog.changed_at <= ts:  # such plans rely on the whole catalog
+                self.bounds = await plan()
         except StoreError as error:
             if error.info.retryable or self._gateway.catalog.changed_at <= ts:
                 raise

@@ -20,11 +20,14 @@ from nodes.core.txn.attempt import Aborted, Attempt, Committed
 from nodes.core.txn.messages import FAILED, STALE
 from nodes.errors import StoreError, Unavailable
 from nodes.gateway.attempts import Attempts
+from nodes.gateway.shard_reads import ShardReads
 from nodes.gateway.statements import StalePlan
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future, Task
 from nodes.sql import sequences
 from nodes.sql.binding import Keys, placeholders
+from nodes.sql.gather.reads import Asker, Reading, by_keys
+from nodes.sql.gather.rows import unpack
 from nodes.sql.plan import Gathered
 from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.sequences import State, Update, after, counter_of
@@ -168,14 +171,28 @@ class Blocks:
         self._counts = [0] * len(counters)
         self._seen: dict[int, State] = {}  # of the sequences that the statement reads, by id
 
-    async def begin(self) -> None:
+    async def begin(self, snapshot: ShardReads | None, asker: Asker) -> None:
+        """A statement that was planned in the catalog of its `snapshot` passes that."""
         for at, (sequence, count) in enumerate(self._plan.sequences):
-            if count == 0 or (count > 0 and not self._is_dry):
+            if count == 0:
+                self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, asker)
+            elif count > 0 and not self._is_dry:
                 await self._take(at, count)
             else:
                 self.starts[at] = self._seen.get(sequence.id, self.starts[at])
-            if count == 0:
-                self._seen[sequence.id] = self.starts[at]
+
+    async def _read(self, sequence: TableDef, snapshot: ShardReads | None, asker: Asker) -> State:
+        """Returns the newest state, as PostgreSQL does, or the snapshot's if DDL has changed the sequence since."""
+        try:
+            return await self._source.take(sequence, 0, self._deadline)
+        except StalePlan:
+            if snapshot is None:
+                raise
+        (found,) = await snapshot.fetch(
+            [Reading(asker, sequence, by_keys(asker, sequence, [(sequence.id,)]), "by key")]
+        )
+        stored = unpack(sequence, found.packed)
+        return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
 
     async def were_too_few(self, ends: list[State | None]) -> bool:
         """Takes more values if the evaluation, which has left these states, needed them."""

@@ -187,6 +187,14 @@ def test_every_snapshot_keeps_its_schema_after_a_restart(store: Store) -> None:
         assert store.ask("SELECT * FROM u", as_of=str(reply.ts)) == "42P01"
 
 
+def test_a_snapshot_reads_a_sequence_that_was_changed_later(store: Store) -> None:
+    store.do("CREATE SEQUENCE s", "SELECT setval('s', 5)")
+    before = str(store.begin("TABLE p")().ts)
+    for change in ("ALTER SEQUENCE s INCREMENT 3", "ALTER SEQUENCE s RESTART", "DROP SEQUENCE s"):
+        store.do(change)
+        assert store.ask("SELECT last_value, is_called FROM s", as_of=before) == [[5, True]]
+
+
 def test_a_read_of_the_past_does_not_need_the_index_of_a_dropped_column(store: Store) -> None:
     before = str(store.begin("CREATE INDEX ON t (b)")().commit_ts)
     store.do("ALTER TABLE t DROP b", "DROP TABLE p")

@@ -89,6 +89,15 @@ def test_an_older_snapshot_keeps_its_rows_after_columns_are_added(engine: Sqlite
     assert engine.read(newer, 12).rows == [[1, 100, 5], [2, 200, 5]]
 
 
+def test_a_replaced_definition_is_kept_until_the_horizon_passes_its_end(engine: SqliteEngine) -> None:
+    define(engine, widened(LIMIT), 20)
+    forget(engine, 19)
+    assert (engine.tables_at(19), engine.tables_at(20)) == ([ACCOUNTS], [widened(LIMIT).table])
+    forget(engine, 20)
+    with pytest.raises(SnapshotTooOld):
+        engine.tables_at(19)
+
+
 def test_a_version_can_read_any_time_before_the_next_version(engine: SqliteEngine) -> None:
     define(engine, widened(LIMIT), 20)
     assert engine.check_version(2, ACCOUNTS.version, 19)

@@ -62,6 +62,8 @@ async def copy(session: Session, words: Words, is_alone: bool) -> int:
     options = _options(words, Options(session.settings.encoding))
     if query is not None:
         return await _copy_out(session, query, options, is_alone)
+    if direction == "to stdout" and is_alone and not session.transactions.has_begun:
+        session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
     targets = await _targets(session.transactions, table, names)
     if direction == "from stdin":
         return await _copy_in(session, table, targets, options)
