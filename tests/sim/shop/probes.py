@@ -16,7 +16,7 @@ _before(Sequences, "_on_taken")(
     lambda self, of, asked, *rest: _if(asked[1:], "sequence advanced for several statements")
 )
 _before(Gathering, "_gather")(
-    lambda self, scan, limit, after=None: _if(after and any(after.values()), "later page of a write")
+    lambda self, scan, limit, pages=None: _if(pages and any(pages.after.values()), "later page of a write")
 )
 _after(Evaluate, "run")(lambda self, result, evaluator: _if(result.concerned, "rows read that changes concern"))
 _before(Execution, "check")(lambda self, *_: _if(self._access.deferred, "constraint checked at the commit"))
