@@ -9,7 +9,7 @@ from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnec
 from threading import Timer
 from typing import Any
 from urllib.parse import urlsplit
-from urllib.request import HTTPHandler, HTTPRedirectHandler, HTTPSHandler, Request, build_opener
+from urllib.request import HTTPHandler, HTTPRedirectHandler, HTTPSHandler, ProxyHandler, Request, build_opener
 
 
 class BriefConnection(HTTPConnection):
@@ -59,14 +59,15 @@ class _Secure(HTTPSHandler):
 
 
 _opener = build_opener(_NoRedirect, _Plain, _Secure)
+_direct_opener = build_opener(ProxyHandler({}), _NoRedirect, _Plain, _Secure)
 
 
-def post_json(url: str, body: bytes, seconds: float, headers: dict[str, str]) -> None:
+def post_json(url: str, body: bytes, seconds: float, headers: dict[str, str], is_direct: bool = False) -> None:
     """Raises OSError unless the receiver answers 2xx in time. The message omits the URL's path and query, which may
-    contain a secret."""
+    contain a secret. If it `is_direct`, it ignores a proxy that the environment names."""
     request = Request(url, body, {"Content-Type": "application/json", "User-Agent": "txstore", **headers})
     try:
-        with _opener.open(request, timeout=seconds):
+        with (_direct_opener if is_direct else _opener).open(request, timeout=seconds):
             return
     except (OSError, HTTPException) as error:  # a status of 300 or more is an OSError, too
         parts = urlsplit(url)

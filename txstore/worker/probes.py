@@ -67,7 +67,7 @@ def _probe(server: str, secret: str) -> Probe:
 
 def _ask_rest(server: str, token: str) -> None:
     body = json.dumps({"statements": [{"sql": QUERY}]}).encode()
-    post_json(f"{server}/api/v1/transactions", body, TIMEOUT_S, {"Authorization": f"Bearer {token}"})
+    post_json(f"{server}/api/v1/transactions", body, TIMEOUT_S, {"Authorization": f"Bearer {token}"}, is_direct=True)
 
 
 def _ask_sql(server: str, password: str) -> None:
