@@ -155,6 +155,7 @@ class Gathering:
         rows: list[dict[bytes, None]] = [{} for _ in plan.tables]
         for at, fetched in scans.items():
             rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
+        scanned = [len(own) for own in rows]
         blocks = Blocks(self._gateway.sequences, plan, reads.deadline, is_dry=bound.is_explained)
         await blocks.begin(reads if self._past else None, self._asker)
         seed, as_json = self._gateway.statements.seed(), bound.from_json and is_last and not bound.is_explained
@@ -174,6 +175,7 @@ class Gathering:
                 bound.as_text,
                 bound.is_qualified,
                 reads.user,
+                scanned,
             )
             found: Evaluated = await reads.compute(work)
             if found.is_stale:
@@ -185,6 +187,8 @@ class Gathering:
             if not await self._add_concerned(found, rows):
                 break
         if found.error is not None:
+            if plan.skipping and plan.first and scans[plan.first.scan].is_cut:
+                raise _ChooseAgain(GROWTH)  # the cause may be that a subquery has found too few rows
             raise StoreError.of(found.error)
         await blocks.keep_settings(found.counters)
         return found

@@ -55,6 +55,7 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
             (result,) = mirror.connection.run(filling.selection(over.target, over.indexes))
             taken = counters(mirror, over.sequences) if over.sequences else []
             self._refuse_older_sequences(mirror)
+            filling.refuse_unreadable(mirror.connection, over.target)
             if self.rivals:
                 self._fill_rivals(mirror)
         finally:

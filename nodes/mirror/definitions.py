@@ -78,6 +78,8 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
             if given.listed is not None:
                 shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
         after = _describe(mirror, objects, [id for id in objects if id in before or id not in known])
+        if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY]):
+            mirror.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         return Trial(self.request.statements, before, after, shard_by)
 
 

@@ -84,6 +84,7 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
     as_text: bool = False
     is_qualified: bool = False
     user: int = 0
+    scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
 
     def run(self, evaluator: Evaluator) -> Evaluated:
         needs_lasting_ids = self.as_text and self.call.plan.reads_catalogs
@@ -187,8 +188,10 @@ class _Evaluation:
             if table.has_hidden_key:
                 filling.identify(table, locked, self._rows[scan.table])
             asker = msgspec.structs.replace(self._work.asker, writes=scan.writes, wait=scan.wait)
-            parts = by_keys(asker, table, [rows.key_of(table, each.row) for each in locked])
-            found[scan.table] = len(locked), Reading(asker, table, parts, "by key")
+            peeked = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
+            chosen = {rows.key_of(table, each.row) for each in locked}
+            keys = [key for row in peeked if (key := rows.key_of(table, row)) in chosen]
+            found[scan.table] = len(keys), Reading(asker, table, by_keys(asker, table, keys), "by key")
         return found
 
     def _fill(self) -> list[Result]:
@@ -265,6 +268,7 @@ class _Evaluation:
         if not self._work.call.is_restore:
             entries, new = self._mirror.entries, [each.row for each in added]
             filling.refuse_new_names(entries, table, new, filling.named_in(entries, table, gathered))
+            filling.refuse_unreadable(self._mirror.connection, table)
         if table.has_hidden_key:
             filling.identify(table, removed, gathered)
             filling.number(table, added, self._work.seed)

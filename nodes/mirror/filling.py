@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from nodes.errors import NotSupported
+from nodes.errors import BadRequest, NotSupported
 from nodes.mirror.connection import Connection, Result, string
 from nodes.requests import DEFAULT_TIMES, TimeSettings, Value
 from nodes.sql import types
@@ -108,6 +108,16 @@ def refuse_new_names(entries: Entries, table: TableDef, rows: Sequence[Row], kno
     for entry in named_in(entries, table, rows):
         if entry not in known:
             raise NotSupported(f'storing an object identifier such as regclass for "{entry.word}": store it as text')
+
+
+def refuse_unreadable(connection: Connection, table: TableDef) -> None:
+    """Raises NotSupported for a value that PostgreSQL prints but does not read, such as an overloaded REGPROC."""
+    for column in (table.columns[at] for at in table.visible):
+        if column.type.startswith(("REGPROC", "REGOPER", "PG_")):
+            try:
+                connection.run(f"SELECT count({quote(column.name)}::text::{column.type}) FROM {table.sql_name}")
+            except (BadRequest, NotSupported) as error:
+                raise NotSupported(f"storing this value of the type {column.type.lower()}: store it as text") from error
 
 
 def _printed(type: str, values: list[Value]) -> list[str]:

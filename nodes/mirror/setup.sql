@@ -181,6 +181,20 @@ CREATE PROCEDURE pg_catalog.txstore_distrust() SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS
     $$ UPDATE pg_constraint SET convalidated = false WHERE contype = 'f' AND oid >= 16384 $$;
 
+-- PostgreSQL accepts some foreign keys with a generic operator that it cannot check, such as one on varchar(3)[].
+-- No mirror could load them, or even drop them. So this adds such `keys` once more, as a mirror will.
+CREATE PROCEDURE pg_catalog.txstore_try_foreign_keys(keys oid[]) LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
+    FOR each IN SELECT oid, conname, conrelid::regclass FROM pg_constraint WHERE oid = ANY(keys) AND EXISTS (
+        SELECT FROM pg_operator AS o JOIN pg_type AS t ON t.oid = oprleft WHERE o.oid = ANY(conpfeqop) AND typtype = 'p')
+    LOOP BEGIN
+        EXECUTE format('ALTER TABLE %s ADD %s', each.conrelid,
+            regexp_replace(pg_get_constraintdef(each.oid), ' NOT VALID$', ''));
+    EXCEPTION WHEN syntax_error_or_access_rule_violation THEN
+        RAISE feature_not_supported USING MESSAGE = format(
+            'the foreign key %I, whose types PostgreSQL cannot compare: leave out their length or precision', each.conname);
+    END; END LOOP;
+END $$;
+
 -- Gives a new enum, composite type or domain the object id `id`, and its array the next one. Nothing uses them yet.
 CREATE PROCEDURE pg_catalog.txstore_renumber(target regtype, id int8) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$

@@ -18,12 +18,16 @@ SCHEMA = """CREATE TABLE queues (id int PRIMARY KEY, is_open bool);
     CREATE TABLE tasks (id int PRIMARY KEY, code text UNIQUE, queue int, taken bool, data jsonb);
     CREATE TABLE lanes (queue int, id int, PRIMARY KEY (queue, id));
     CREATE INDEX ON tasks (taken);
+    CREATE TABLE steps (id int PRIMARY KEY, parent int REFERENCES steps ON DELETE CASCADE);
+    CREATE INDEX ON steps (parent);
     CREATE TABLE keyless (id numeric PRIMARY KEY, at timestamptz)"""
 ROWS = """INSERT INTO queues VALUES (0, true), (1, false), (2, true);
     INSERT INTO tasks SELECT n, 'c' || n, n % 3, false, to_jsonb(n % 20) FROM generate_series(1, 60) AS n;
+    INSERT INTO steps SELECT id, CASE WHEN id > 30 THEN id - 30 END FROM tasks;
     INSERT INTO lanes SELECT queue, id / 3 FROM tasks;
     INSERT INTO keyless SELECT n, '2024-01-01Z' FROM generate_series(1, 3) AS n"""
 FREE = "FROM tasks WHERE NOT taken ORDER BY id LIMIT {} FOR UPDATE SKIP LOCKED".format
+ROOT = "FROM steps WHERE parent IS NULL ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 TAKE = "UPDATE tasks SET taken = true"
 JOIN = "SELECT tasks.id FROM tasks JOIN queues ON queues.id = queue WHERE is_open ORDER BY tasks.id LIMIT 1"
 CLAIMS = [
@@ -59,11 +63,11 @@ def tables(server: SqlServer, database: str) -> None:
             connection.execute(ROWS)
 
 
-def claimed(connect: Callable[[], Connection], sql: str) -> list[list[Any]]:
-    """Returns what each of four open transactions gets."""
+def claimed(connect: Callable[[], Connection], sql: str, workers: int = 4) -> list[list[Any]]:
+    """Returns what each worker gets in its open transaction."""
     found = []
     with ExitStack() as stack:
-        for _ in range(4):
+        for _ in range(workers):
             worker = stack.enter_context(closing(connect()))
             stack.callback(worker.rollback)
             worker.execute("SET TIME ZONE 'Asia/Tokyo'")
@@ -77,6 +81,22 @@ def test_each_worker_gets_the_next_free_jobs(
 ) -> None:
     assert connection.execute(f"EXPLAIN {sql}").fetchall()
     assert claimed(lambda: server.connect(autocommit=False), sql) == claimed(lambda: psycopg.connect(database), sql)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"DELETE FROM steps WHERE id = (SELECT id {ROOT}) RETURNING id",
+        f"INSERT INTO steps SELECT id + 40 {ROOT} ON CONFLICT (id) DO UPDATE SET parent = NULL RETURNING id",
+        "INSERT INTO queues VALUES ((SELECT id FROM tasks WHERE data = '0' ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED))"
+        " RETURNING id",
+        "SELECT id FROM (TABLE tasks FOR UPDATE SKIP LOCKED) AS free JOIN (VALUES (40), (41)) AS v (n) ON n + 0 = id"
+        " ORDER BY id LIMIT 1 FOR UPDATE OF free SKIP LOCKED",
+    ],
+)
+def test_a_claim_may_need_more_than_the_first_free_rows(server: SqlServer, database: str, sql: str) -> None:
+    ours = claimed(lambda: server.connect(autocommit=False), sql, workers=1)
+    assert ours == claimed(lambda: psycopg.connect(database), sql, workers=1)
 
 
 def test_a_statement_that_would_wait_for_the_skipped_rows_is_refused(connection: Connection) -> None:

@@ -52,6 +52,14 @@ def test_a_foreign_key_finds_equal_values(sides, case):
         assert (ours.error, difference(theirs, ours, is_ordered=False)) == (error, ""), sql
 
 
+def test_a_foreign_key_that_postgresql_could_not_load_again_is_refused(store):
+    store.execute("CREATE TABLE p (k varchar(3)[] PRIMARY KEY)")
+    assert store.ask("CREATE TABLE c (k varchar(3)[] REFERENCES p)").error == "0A000"
+    store.execute("CREATE TABLE c (k varchar(3)[])")
+    assert store.ask("ALTER TABLE c ADD FOREIGN KEY (k) REFERENCES p NOT VALID").error == "0A000"
+    store.execute("DROP TABLE c, p")
+
+
 def test_a_new_child_locks_only_its_own_parent_with_a_key_of_char(store):
     store.execute("CREATE TABLE p (k char(3) PRIMARY KEY)")
     store.execute("CREATE TABLE c (k char(3) REFERENCES p)")

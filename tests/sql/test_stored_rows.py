@@ -92,6 +92,18 @@ def test_no_row_depends_on_an_object_that_may_be_dropped(store):
     assert store.ask("INSERT INTO t VALUES (2, 't')").error == "0A000"
 
 
+def test_no_row_has_a_value_that_postgresql_cannot_read_back(store):
+    store.execute("CREATE TABLE t (id int PRIMARY KEY, f regproc, o regoper[], tree pg_node_tree)")
+    store.execute("INSERT INTO t VALUES (1, 'pi')")
+    for sql in (
+        "INSERT INTO t VALUES (2, 'abs(int)'::regprocedure)",
+        "UPDATE t SET o = ARRAY['+(int,int)'::regoperator]",
+        "UPDATE t SET tree = (SELECT ev_action FROM pg_rewrite LIMIT 1)",
+        "ALTER TABLE t ALTER f TYPE regproc USING 'abs(int)'::regprocedure",
+    ):
+        assert store.ask(sql).error == "0A000", sql
+
+
 def test_older_rows_have_the_default_of_a_new_column_of_any_type(sides):
     sides.run("CREATE TABLE t (id int)")
     sides.run("INSERT INTO t VALUES (1)")

@@ -218,9 +218,11 @@ class Scans:
                 equal.source = (skipping, equal.source[1])
 
     def first_free(self, nodes: list[Node]) -> First | None:
-        """Works like `first` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row."""
+        """Works like `first` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row,
+        or a subquery locks more rows than the LIMIT gets."""
         for node in [each for each in nodes if each[""] == "LIMIT" and each["lefttree"][""] == "LOCKROWS"]:
-            if not any(each[""] == "PARAM" and each["paramkind"] == "1" for each in tree.walk(node)):
+            below = [each for each in tree.walk(node) if each is not node["lefttree"]]
+            if not any(each[""] == "LOCKROWS" or each.get("paramkind") == "1" for each in below):
                 first = self.first(node)
                 if first is not None and self.scans[first.scan].wait == SKIP_LOCKED:
                     return first
