@@ -161,8 +161,15 @@ class Mirror:
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
         disarm = ["CALL txstore_disarm()"] if has_checks else []
         scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(_script, entries))
-        self._commit([*scripts, *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
+        self._commit([*map(self._unjudged, entries, scripts), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
         self._held |= held
+
+    def _unjudged(self, entry: TableDef, script: str) -> str:
+        """A domain would judge the constant arrays and records in a script again, and might refuse them by now."""
+        has_constant = "}'::" in script or ")'::" in script
+        if not has_constant or all(each.kind != DOMAIN for each in closure([entry], self.entries.needs)):
+            return script
+        return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
 
     def _commit(self, statements: list[str]) -> None:
         self._objects = None

@@ -104,6 +104,18 @@ def test_no_row_has_a_value_that_postgresql_cannot_read_back(store):
         assert store.ask(sql).error == "0A000", sql
 
 
+def test_a_constant_in_a_stored_definition_is_not_judged_again(sides):
+    sides.run("CREATE DOMAIN future AS date NOT NULL CHECK ((VALUE > now()) IS TRUE)")
+    sides.run("CREATE TABLE t (dates future[] DEFAULT '{2999-01-01}')")
+    sides.run("CREATE TABLE u (id int, at date)")
+    sides.run("CREATE INDEX ON u (id) WHERE id > cardinality('{2999-01-01}'::future[])")
+    sides.run("INSERT INTO u VALUES (1, '2001-01-01'), (2, NULL)")
+    sides.run("INSERT INTO t DEFAULT VALUES")
+    insert = "INSERT INTO t SELECT ARRAY[at] FROM u WHERE id = $1"
+    assert [agreed(sides, insert, id) for id in (1, 2)] == ["23514", "23502"]
+    sides.run("DROP TABLE t, u")
+
+
 def test_older_rows_have_the_default_of_a_new_column_of_any_type(sides):
     sides.run("CREATE TABLE t (id int)")
     sides.run("INSERT INTO t VALUES (1)")
