@@ -10,7 +10,7 @@ from nodes.mirror.connection import Result, string
 from nodes.mirror.filling import setting_times
 from nodes.mirror.mirror import Mirror
 from nodes.mirror.physical import refuse_physical
-from nodes.mirror.rewriting import time_literals, with_calls
+from nodes.mirror.rewriting import mentions_keywords, time_literals, with_calls
 from nodes.requests import DEFAULT_TIMES, Column
 from nodes.sql import text, tree
 from nodes.sql.fast.expressions import Untranslatable
@@ -19,7 +19,7 @@ from nodes.sql.gather.planner import Planner, lean, uses_index
 from nodes.sql.normalize import normalized
 from nodes.sql.plan import Gathered, Insert, Plan, Search
 from nodes.sql.prepare import Key
-from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, TABLE, TYPE, ForeignKey, Index, TableDef
+from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, TABLE, TYPE, VIEW, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.types import is_built_in
 
@@ -209,9 +209,11 @@ def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef],
     )
     plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
     plan.changed += [entry.name for entry, count in gathered.sequences if count]
-    if planner.reads_catalogs or mirror.sees_catalogs(text.mentioned(sql)):
+    if planner.reads_catalogs or mirror.sees_catalogs(text.mentioned(sql), loaded):
         plan.catalog = mirror.entries.version
-        gathered.reads_catalogs = not gathered.tables and not plan.changed
+        # The mirror for tools has keywords in its views, which would show its own session and clock.
+        has_keywords = any(mentions_keywords(each.script) for each in used if each.kind == VIEW)
+        gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
 
 
 def _constraints(mirror: Mirror, given: text.Text) -> tuple[tuple[str, ...], bool]:

@@ -16,6 +16,7 @@ from nodes.mirror.connection import string
 from nodes.mirror.evaluation import setting
 from nodes.mirror.filling import clock, reset_times, setting_times
 from nodes.mirror.mirror import Mirror, Objects
+from nodes.mirror.physical import refuse_physical_conversion
 from nodes.mirror.rewriting import with_calls
 from nodes.mirror.work import with_mirror
 from nodes.requests import DEFAULT_TIMES, TimeSettings
@@ -127,6 +128,7 @@ def run_ddl(mirror: Mirror, number: int, sql: str, times: TimeSettings) -> text.
         with positioned(given):
             mirror.connection.execute(given.sql)
         reset_times(mirror.connection, times)
+        refuse_physical_conversion(given.sql)
     except StoreError as error:
         error.info.statement = number
         raise

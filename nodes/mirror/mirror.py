@@ -123,14 +123,14 @@ class Mirror:
     def wanted(self, words: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these words may refer to."""
         named = self.with_needs(self.entries.mentioned(words))
-        if self.sees_catalogs(words) or any(map(_sees_catalogs, named)):
+        if self.sees_catalogs(words, named):
             found = [entry for entry in self.entries.named.values() if not entry.builder]
             hidden = {each.name for each in found if self._is_for_tools and each.name.startswith(KEPT)} - words
             return [each for each in found if each.name not in hidden]
         return named
 
-    def sees_catalogs(self, words: set[str]) -> bool:
-        return any(map(_SEES_CATALOGS.fullmatch, words))
+    def sees_catalogs(self, words: set[str], entries: list[TableDef]) -> bool:
+        return any(map(_SEES_CATALOGS.fullmatch, words)) or any(map(_sees_catalogs, entries))
 
     def with_needs(self, entries: list[TableDef]) -> list[TableDef]:
         return closure(entries, lambda entry: [*self.entries.needs(entry), *self.entries.parts(entry)])

@@ -12,6 +12,7 @@ from nodes.mirror.mirror import FIRST_USER_ID, Mirror
 from nodes.sql import tree
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE
 from nodes.sql.tree import Node
+from nodes.tokens import tokens_of
 
 _SYSTEM_COLUMNS = {"-1": "ctid", "-2": "xmin", "-3": "cmin", "-4": "xmax", "-5": "cmax", "-6": "tableoid"}
 _SIZES = re.compile("pg_(relation|total_relation|table|indexes|database|tablespace)_size")
@@ -36,6 +37,15 @@ def refuse_physical(mirror: Mirror, query: Node) -> None:
         harmless = {id(each) for each in _harmless(query, nodes)}
         for name in [_system_column(each) for each in columns if id(each) not in harmless]:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
+
+
+def refuse_physical_conversion(ddl: str) -> None:
+    """PostgreSQL prints no tree for the USING of a new type, but no other column of a table can have such a name."""
+    words = [token.word.strip('"') for token in tokens_of(ddl)]
+    if words[0] == "alter" and "using" in words:
+        for at in range(words.index("using"), len(words)):
+            if words[at] in _SYSTEM_COLUMNS.values() and words[at - 2 : at] != [")", "."]:  # that is a field
+                raise NotSupported(f"the system column {words[at]} in USING: use a column of your own")
 
 
 def _system_column(node: Node) -> str:

@@ -15,7 +15,7 @@ from nodes.sql.tree import Node
 from nodes.sql.values import moments
 from nodes.tokens import Token, tokens_of
 
-_TIME_WORDS = re.compile(r"\b(now|today|tomorrow|yesterday)\b(?!\()", re.I | re.ASCII)
+_TIME_WORDS = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
 
 _DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
@@ -57,8 +57,12 @@ def script_with_keywords(script: str) -> str:
     return text.Text(script, text.DDL).edited(edits).sql
 
 
+def mentions_keywords(sql: str) -> bool:
+    return _KEYWORDS.search(sql) is not None
+
+
 def _calls(sql: str) -> list[tuple[Token, str]]:
-    tokens = tokens_of(sql) if _KEYWORDS.search(sql) else []
+    tokens = tokens_of(sql) if mentions_keywords(sql) else []
     words = [*(token.word for token in tokens), ""]
     return [
         (token, f'"{token.word}"' + ("" if words[at + 1] == "(" else "()"))
@@ -88,7 +92,7 @@ def time_literals(sql: str, query: Node, now_us: int, zone: str) -> list[tuple[T
     nodes = [node for node in tree.walk(query) if node.get("consttype", node.get("resulttype")) in _TIME_TYPES]
     offsets = {int(each["location"]) for node in nodes if (each := node.get("arg", node))[""] == "CONST"}
     return [
-        (token, _TIME_WORDS.sub(lambda word: values[word[0].lower()], token.word))
+        (token, _TIME_WORDS.sub(lambda word: values[word[1].lower()], token.word))
         for token in tokens_of(sql)
         if _TIME_WORDS.search(token.word) and len(sql[: token.start].encode()) in offsets
     ]

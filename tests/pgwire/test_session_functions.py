@@ -17,6 +17,11 @@ def test_defaults_checks_and_views_know_the_session(connection: psycopg.Connecti
     assert connection.execute("TABLE mine").fetchall() == [("admin", connection.info.backend_pid, "txstore")]
 
 
+def test_a_view_of_the_catalogs_knows_the_session(connection: psycopg.Connection[Any]) -> None:
+    connection.execute("CREATE VIEW here AS SELECT user, datname FROM pg_database WHERE datname = current_catalog")
+    assert connection.execute("TABLE here").fetchall() == [("admin", "txstore")]
+
+
 def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection: psycopg.Connection[Any]) -> None:
     expected = {
         "upper(current_setting('application_name'))": "IT'S ME",

@@ -86,3 +86,11 @@ def test_pages_and_exports_keep_the_schema_of_their_snapshot(server: SqlServer, 
         assert client.query(sql)[0] == [-1]
         client.unload("snap.t", after, "csv", as_of=ts)
     assert after.getvalue() == before.getvalue()
+
+
+def test_a_view_looks_up_names_in_the_snapshot(server: SqlServer, connection: psycopg.Connection[Any]) -> None:
+    connection.execute("CREATE TABLE sought (); CREATE VIEW seeking AS SELECT to_regclass('sought')::text")
+    with server.connect() as reader:
+        reader.execute("BEGIN READ ONLY; TABLE sought")
+        connection.execute("DROP TABLE sought")
+        assert reader.execute("TABLE seeking").fetchall() == [("sought",)]

@@ -73,6 +73,11 @@ def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
     assert {"committed", "1|89", "2|111"} <= set(shown.splitlines())
 
 
+def test_a_dump_leaves_the_privileges_of_built_in_objects_alone(server: SqlServer) -> None:
+    dump = run("pg_dump", "--schema-only", env=server.environment())
+    assert [line for line in dump.splitlines() if "Schema: pg_catalog" in line] == []
+
+
 def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: str, tmp_path: Path) -> None:
     def dump(*source: str, env: dict[str, str] | None = None) -> list[str]:
         text = run("pg_dump", "--no-owner", "--no-acl", "--schema=shop", *source, env=env)

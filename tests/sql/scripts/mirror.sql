@@ -11,6 +11,7 @@ DELETE FROM t WHERE ctid::text = '(0,1)' -- refused
 DELETE FROM t USING (SELECT ctid AS place FROM t) AS s RETURNING s -- refused
 UPDATE t SET n = 1 RETURNING ctid -- refused
 UPDATE t SET n = 1 RETURNING xmax = 0 -- refused
+ALTER TABLE t ALTER n TYPE text USING ctid::text -- refused
 CREATE VIEW places AS SELECT ctid AS place FROM t
 TABLE places -- refused
 SELECT id FROM t TABLESAMPLE BERNOULLI (50) REPEATABLE (1) -- refused
@@ -26,6 +27,7 @@ BEGIN
 SELECT pg_sleep(0.002)
 INSERT INTO t VALUES (4) RETURNING at > now(), at = statement_timestamp()
 SELECT 'é now', 'now' = now(), timestamp 'NOW' = localtimestamp, time 'now' = localtime, 'now'::text::timestamptz = now()
+UPDATE t SET at = 'now()' RETURNING at = now()
 SELECT lower('[now,)'::tstzrange) = now(), timestamp 'tomorrow 10:00' - current_date, age(timestamp 'yesterday')
 COMMIT
 SELECT 1 current_date, 2 AS localtime, 3 user, current_date - current_date
