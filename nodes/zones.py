@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import cache, lru_cache
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
-from nodes.errors import BadRequest
+from nodes.errors import BadRequest, NotSupported
 
 MOST_HOURS = 15
 
@@ -22,12 +22,15 @@ _MICROSECOND = timedelta(microseconds=1)
 _FIRST, _LAST = ((each - _EPOCH) // _MICROSECOND for each in (_EPOCH.replace(1, 1, 3), _EPOCH.replace(9999, 12, 29)))
 _NAME = re.compile(r"(?!posix|right|localtime)[A-Za-z][\w+-]{0,30}(?:/[\w+-]{1,30}){0,2}", re.ASCII)
 _POSIX = re.compile(r"(?:[A-Za-z]{3,9}|<[\d:+-]{3,9}>)?([+-]?)(\d\d?)(?::([0-5]\d))?", re.ASCII)
+_WITH_RULES = re.compile(r"[^,]+(,[JM]?\d[\d./:+-]*){2}", re.ASCII)
 _HOURS = re.compile(r"[+-]?\d\d?(?:\.\d{1,2})?", re.ASCII)
 
 
 def canonical(text: str) -> str:
     """Returns the name that PostgreSQL shows after SET TIME ZONE. A mere number means hours east of Greenwich.
     Raises BadRequest."""
+    if _WITH_RULES.fullmatch(text):
+        raise NotSupported("its own rules for daylight saving time: name a zone, such as Europe/Berlin")
     if _HOURS.fullmatch(text):
         seconds = round(float(text) * 60) * 60
         text = f"<{offset_text(seconds)}>{offset_text(-seconds) if seconds else '-00'}"

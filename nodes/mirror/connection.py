@@ -182,6 +182,8 @@ def _error_of(result: Result) -> StoreError:
         return TooLarge("this statement writes too many rows at once: split it into several statements")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
         return NotSupported(f"the function {denied[1]} in this statement, or in a view that it reads; see docs/sql.md")
+    if message == "must be superuser to create a base type":
+        return NotSupported("a base type of your own: use a domain, an enum or a composite type")
     if sqlstate == "53100":
         return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
     if sqlstate[:2] in ("57", "58", ""):

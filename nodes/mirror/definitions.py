@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
 
 from nodes.core.engine import Evaluator
-from nodes.errors import BadRequest, StoreError
+from nodes.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 from nodes.mirror.analysis import positioned
 from nodes.mirror.connection import string
 from nodes.mirror.evaluation import setting
 from nodes.mirror.filling import clock, reset_times, setting_times
 from nodes.mirror.mirror import Mirror, Objects
 from nodes.mirror.physical import refuse_physical_conversion
-from nodes.mirror.rewriting import with_calls
+from nodes.mirror.rewriting import script_with_calls, with_calls
 from nodes.mirror.work import with_mirror
 from nodes.requests import DEFAULT_TIMES, TimeSettings
 from nodes.sql import text
@@ -27,7 +27,7 @@ from nodes.sql.ddl.described import Described
 from nodes.sql.ddl.fragments import Commit
 from nodes.sql.ddl.planner import Request, SchemaChange, plan_change, plan_clean_up
 from nodes.sql.gather.planner import lean
-from nodes.sql.schema import FOREIGN_KEY, INDEX, SCHEMA, SEQUENCE, TABLE, TableDef
+from nodes.sql.schema import FOREIGN_KEY, INDEX, SCHEMA, SEQUENCE, TABLE, VIEW, TableDef
 from nodes.sql.sequences import State, counter_of
 
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))  # with these words, ALTER can do that to a sequence
@@ -81,7 +81,21 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
         after = _describe(mirror, objects, [id for id in objects if id in before or id not in known])
         if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY]):
             mirror.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
+        for view in (each for id, each in after.items() if each.kind == VIEW and each != before.get(id)):
+            _refuse_unreadable(mirror, view)
         return Trial(self.request.statements, before, after, shard_by)
+
+
+def _refuse_unreadable(mirror: Mirror, view: Described) -> None:
+    """PostgreSQL prints a few views in a form that it does not accept. No mirror could load or drop such a view."""
+    script = script_with_calls(view.script).replace("CREATE", "CREATE OR REPLACE", 1)
+    try:
+        with suppress(ConstraintViolation):  # loading does not judge a constant by its domain
+            mirror.connection.run(f"SAVEPOINT trial; {script}")
+    except BadRequest as error:
+        message = f'the view "{view.word}", because PostgreSQL cannot read its own text of it ({error})'
+        raise NotSupported(f"{message}: write it differently, for example CYCLE without TO and DEFAULT") from None
+    mirror.connection.run("ROLLBACK TO trial")
 
 
 def starting(request: Request, concerned: list[TableDef]) -> str:

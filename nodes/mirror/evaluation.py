@@ -26,7 +26,7 @@ from nodes.requests import Column, TimeSettings
 from nodes.requests import Result as StatementResult
 from nodes.sql import text, types
 from nodes.sql.bound import Call
-from nodes.sql.gather import changes, rows
+from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import Changed, Changes
 from nodes.sql.gather.constraints import Check
 from nodes.sql.gather.reads import Asker, Reading, by_keys
@@ -282,7 +282,13 @@ def _as_changes(stored: Stored, removed: list[filling.Found], added: list[fillin
     old, new = ([each.entries(table, stored.indexes) for each in some] for some in (removed, added))
     for at, index in enumerate(stored.indexes):
         gone, come = ([tuple(entry) for each in some if (entry := each[at]) is not None] for some in (old, new))
-        same = set(gone) & set(come)
+        same, detail = set(gone) & set(come), indexes.detail_of(index)
+        if detail.is_unique and not detail.is_exact:  # a new value with the same hash must still meet its rivals
+            were, are = (
+                {tuple(own[at] or ()): [each.row[c] for c in detail.columns] for each, own in zip(*side, strict=True)}
+                for side in ((removed, old), (added, new))
+            )
+            same = {entry for entry in same if were[entry] == are[entry]}
         found[index.id] = Changed(index, *([list(each) for each in some if each not in same] for some in (gone, come)))
     return found
 

@@ -139,7 +139,7 @@ DO $$ DECLARE name text; type text; BEGIN
         EXECUTE format($f$CREATE FUNCTION pg_catalog.%I() RETURNS %s STABLE LANGUAGE plpgsql AS
             'BEGIN RETURN nullif(txstore_real_current_setting(''txstore.now'', true), '''')::timestamptz; END'$f$, name, type);
         CONTINUE WHEN name !~ '^(current_time|localtime)';
-        EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(int) RETURNS %2$s STABLE LANGUAGE sql RETURN %2$I(%1$I(), $1)',
+        EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(int) RETURNS %2$s STABLE LANGUAGE sql RETURN %2$I(%1$I(), least($1, 6))',
             name, type);
     END LOOP;
 END $$;
@@ -376,8 +376,8 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
             WHEN attgenerated <> '' THEN format('GENERATED ALWAYS AS (%s) %s', pg_get_expr(adbin, adrelid),
                 CASE attgenerated WHEN 's' THEN 'STORED' ELSE 'VIRTUAL' END)
             ELSE 'DEFAULT (' || pg_get_expr(adbin, adrelid) || ')' END,
-            (SELECT format('CONSTRAINT %I NOT NULL', conname) FROM pg_constraint
-                WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum))) ORDER BY attnum), '[]')
+            (SELECT format('CONSTRAINT %I NOT NULL%s', conname, CASE WHEN connoinherit THEN ' NO INHERIT' END)
+                FROM pg_constraint WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum))) ORDER BY attnum), '[]')
     FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
     WHERE attrelid = id AND attnum > 0 AND NOT attisdropped); END $$;
 
@@ -420,7 +420,8 @@ IF kind = 'table' THEN RETURN (
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
             ELSE '' END,
         'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', conbin,
-            'sql', format('CONSTRAINT %I CHECK (%s)', conname, pg_get_expr(conbin, conrelid))) ORDER BY conname), '[]')
+            'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),
+                CASE WHEN connoinherit THEN ' NO INHERIT' END)) ORDER BY conname), '[]')
             FROM pg_constraint WHERE conrelid = id AND contype = 'c'),
         'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || (
             SELECT coalesce(string_agg(txstore_constraint_comment(c), '' ORDER BY conname), '')

@@ -64,7 +64,8 @@ class Layout:
         keys = [names[at] for at in table.primary_key]
         by_key = " AND ".join(f"{key} = ?" for key in keys)
         own_key = " AND ".join(f"{names[at]} = ?{at + 1}" for at in table.primary_key)
-        values = [f"{name} = ?{at + 1}" for at, name in enumerate(names) if at not in table.primary_key]
+        fixed = [at for at in table.primary_key if table.columns[at].type not in FLOATS]  # the key -0 may become 0
+        values = [f"{name} = ?{at + 1}" for at, name in enumerate(names) if at not in fixed]
         version = ", ".join([*keys, "_ts"])
         ended = f"SELECT {version} FROM {history} WHERE _end <= ? ORDER BY _end LIMIT ?"
         self.prune = f"DELETE FROM {history} WHERE ({version}) IN ({ended})"

@@ -13,7 +13,8 @@ PAGE_ROWS, PAGE_VALUES = 20_000, 200_000
 MAX_BOOLEANS = 1 << 20
 
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
-    format_type(pg_basetype(atttypid), NULL), attgenerated <> '',
+    CASE WHEN 'bpchar' IN (format_type(atttypid, atttypmod), format_type(typbasetype, typtypmod)) THEN 'bpchar'
+        ELSE format_type(pg_basetype(atttypid), NULL) END, attgenerated <> '',
     atthasdef OR attidentity <> '' OR typdefaultbin IS NOT NULL,
     seqrelid::regclass::text, seqincrement > 0, CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END
 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
@@ -95,6 +96,8 @@ def _advance(column: Column) -> str:
 
 def _printed(column: Column, format: str) -> str:
     name, text = column.sql, f"{column.sql}::text"
+    if column.base == "bpchar":  # the cast drops trailing spaces, and this type has no length that would restore them
+        text = f"(to_json({name}) #>> '{{}}')"
     if format != JSON_LINES:
         return name if format == PARQUET and column.base == "bytea" else text
     if column.base in (*_PLAIN, *_TIMES):

@@ -128,6 +128,8 @@ class Planner:
     def _paged(self, write: Node, drivers: list[int]) -> int:
         """A later page must not see what an earlier one wrote, and a sequence must not be set twice."""
         plan = self.plan
+        if not plan.written:  # a MERGE that does nothing may name any view
+            return -1
         target = plan.tables[plan.written[0]].table
         own = [at for at, scan in enumerate(plan.scans) if scan.table in plan.written]
         if (

@@ -79,7 +79,7 @@ def spelled_out(type: str, field_types: Callable[[str], list[str]]) -> str:
     """Replaces the name of a composite type by a JSON list of its fields' types, because a shard does not know them."""
     if type.endswith("[]"):
         return f"{spelled_out(type[:-2], field_types)}[]"
-    fields = [] if types.is_built_in(type) else field_types(type)
+    fields = [] if types.is_built_in(type) or type == '"CHAR"' else field_types(type)
     return json.dumps([spelled_out(each, field_types) for each in fields]) if fields else type
 
 

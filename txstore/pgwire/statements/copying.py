@@ -24,11 +24,12 @@ from txstore.pgwire.wire.copy_formats import MALFORMED, Binary, Csv, Format, Opt
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
 MOST_NAME_CHARACTERS = 200
 
+_NO_RETURNING = "COPY of a statement without RETURNING"
 _MEANINGLESS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
-    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint
+    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
-WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum"""
+WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
 
 class Target(NamedTuple):
@@ -38,6 +39,7 @@ class Target(NamedTuple):
     sql: str
     type: str
     oid: str
+    generated: str  # how it is generated, or ""
 
 
 async def copy(session: Session, words: Words, is_alone: bool) -> int:
@@ -81,7 +83,11 @@ def _options(words: Words, options: Options) -> Options:
     words.take("with")
     is_listed = words.take("(")
     while words.peek() not in ("", ")"):
-        given.add(name := words.name())
+        if (name := words.name()) in given:
+            raise refusal("42601", "conflicting or redundant options")
+        if name.startswith("force"):
+            raise NotSupported(f"the option {name.upper()} of COPY")
+        given.add(name)
         words.take("as")
         is_bare = words.peek() in (",", ")") if is_listed else name in ("csv", "binary", "header", "freeze")
         value = "on" if is_bare else words.value() or ""
@@ -123,17 +129,21 @@ async def _targets(transactions: Transactions, table: str, names: list[str]) -> 
     rows = await transactions.run(commands.split(_COLUMNS)[0], [table], is_alone=True)
     known = {row[0]: Target(*row) async for batch in rows.batches() for row in batch}
     if unknown := [name for name in names if name not in known]:
-        raise refusal("42703", f'column "{unknown[0]}" of relation "{table}" does not exist, or is generated')
+        raise refusal("42703", f'column "{unknown[0]}" of relation "{table}" does not exist')
+    if generated := [name for name in names if known[name].generated]:
+        raise refusal("42P10", f'column "{generated[0]}" is a generated column')
     if len(set(names)) < len(names):
         raise refusal("42701", "a column is specified more than once")
-    return [known[name] for name in names or known]
+    return [known[name] for name in names or known if not known[name].generated]
 
 
 async def _copy_out(session: Session, query: Command, options: Options, is_alone: bool) -> int:
+    if query.kind == commands.WRITE and not query.returns_rows:  # it must not even advance a sequence
+        raise NotSupported(_NO_RETURNING)
     rows = await session.transactions.run(query, [], is_alone and query.kind == commands.READ)
     channel, count = session.channel, 0
     if rows.columns is None:
-        raise NotSupported("COPY of a statement without RETURNING")
+        raise NotSupported(_NO_RETURNING)
     format = await _format(session, options, [types.oid_of(each) for each in rows.columns])
     channel.send(messages.copy_begins(b"H", options.format == "binary", len(rows.columns)))
     if options.has_header:

@@ -162,8 +162,10 @@ async def _reset(session: Session, words: Words, _: Portal) -> Rows:
     session.transactions.enter()
     if name == "all":
         session.settings.restore(({}, {}))
-    else:
+    elif name in session.settings or name == "transaction_read_only":
         session.set(name, None, is_local=False)
+    else:
+        await session.show(name)  # no session can have changed it, so it only has to exist
     return Rows("RESET")
 
 
