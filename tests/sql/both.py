@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.adapt import Loader
+from psycopg.types.array import ArrayLoader
 
 from nodes.client import Cluster, Transaction
 from nodes.errors import StoreError
@@ -26,6 +27,7 @@ from tests.support.reference import reference
 from tests.support.waiting import TIMEOUT_MS
 
 REFUSED = "0A000"
+HISTORY_KEPT_MS = 60_000  # dropped tables go sooner than by default
 # A node moves work from its event loop to a helper when a time budget ends. These constants force one or the other.
 _BUDGETS = (
     "nodes.core.txn.evaluated:QUICK_MS",
@@ -72,6 +74,7 @@ class Postgres:
         for known in psycopg.postgres.types:
             if known.name not in ("bool", "bytea", "int2", "int4", "int8", "oid", "float4", "float8"):
                 self.connection.adapters.register_loader(known.oid, _loader(_PARSERS.get(known.name, str)))
+        self.connection.adapters.register_loader(psycopg.postgres.types["box"].array_oid, _loader(str))
 
     def ask(self, sql: str, params: Sequence[Any] = ()) -> Answer:
         """Sends parameters as untyped text, so that PostgreSQL infers their types as the store does."""
@@ -79,14 +82,19 @@ class Postgres:
             cursor = self.connection.execute(sql.encode(), [as_text(value) for value in params] or None)
         except psycopg.Error as error:
             return Answer(error.sqlstate or "?", message=error.diag.message_primary or str(error))
-        columns = [(column.name, self._type(column.type_code)) for column in cursor.description or ()]
+        columns = [(column.name, self._type(column.type_code, cursor)) for column in cursor.description or ()]
         rows = list(map(list, cursor.fetchall())) if cursor.description is not None else []
         return Answer("", columns, rows, max(cursor.rowcount, 0))
 
-    def _type(self, id: int) -> str:
+    def _type(self, id: int, cursor: psycopg.Cursor[Any]) -> str:
+        """Returns the name of a type. Also lets psycopg parse an array that it does not know."""
         if id not in self._types:
             ((name, element, is_array),) = self.connection.execute(_TYPE, [id])
             self._types[id] = _TYPE_NAMES.get(name, name.upper() if element < 16384 else name) + "[]" * is_array
+            if is_array and not psycopg.postgres.types.get(id) and name != "box":
+                array = ArrayLoader.__name__, (ArrayLoader,), {"base_oid": element}
+                for adapters in (self.connection.adapters, cursor.adapters):
+                    adapters.register_loader(id, type(*array))
         return self._types[id]
 
     def clear(self) -> None:
@@ -206,10 +214,10 @@ def gathered(sql: str) -> str:
 
 
 @contextmanager
-def store(constants: Sequence[str] = ()) -> Iterator[Store]:
+def store(constants: Sequence[str] = (), history_kept_ms: int = HISTORY_KEPT_MS) -> Iterator[Store]:
     """Starts a node with `constants` as in node.py. Its directory stays if the block fails."""
     wrapper = [sys.executable, "-m", "tests.sql.node", *constants]
-    options = {"wrapper": wrapper, "constants": {"history_kept_ms": 60_000}}  # dropped tables go sooner
+    options = {"wrapper": wrapper, "constants": {"history_kept_ms": history_kept_ms}}
     with (
         served(Path(tempfile.mkdtemp(prefix="txstore-sql-")), nodes=1, replicas=1, **options) as cluster,
         cluster.client() as client,
@@ -218,8 +226,8 @@ def store(constants: Sequence[str] = ()) -> Iterator[Store]:
 
 
 @contextmanager
-def both(constants: Sequence[str] = ()) -> Iterator[Both]:
-    with reference() as address, store(constants) as ours:
+def both(constants: Sequence[str] = (), history_kept_ms: int = HISTORY_KEPT_MS) -> Iterator[Both]:
+    with reference() as address, store(constants, history_kept_ms) as ours:
         theirs = Postgres(address)
         with theirs.connection:
             yield Both(theirs, ours)

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import io
+import json
+
 import pytest
 
 from tests.sql.both import PATHS, both
-from tests.sql.fuzz.rounds import STATEMENTS, TINY_LIMITS, Differs, Round
+from tests.sql.fuzz.all_types import OWN_TYPES, SAMPLES
+from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, Differs, Round
+from tests.sql.fuzz.storage import CYCLE, StorageRound
+from tests.sql.fuzz.values import TYPES
 from tests.support.tiers import long, sampled
 
 ROUNDS = 3_000 // STATEMENTS // len(PATHS)  # on each path
@@ -18,7 +24,7 @@ def path(request):
 
 @pytest.fixture(scope="module")
 def tiny(path):
-    with both([*TINY_LIMITS, *PATHS[path]]) as sides:
+    with both([*TINY_LIMITS, *PATHS[path]], HISTORY_KEPT_MS) as sides:
         yield sides
 
 
@@ -30,10 +36,36 @@ def test_a_round_of_random_statements_agrees_with_postgresql(tiny, path, number)
     assert played.counts["write with rows"] > 0
 
 
+@pytest.mark.parametrize("number", [8, long(3), long(11), long(CYCLE - 2)])
+def test_a_round_about_stored_values_agrees_with_postgresql(tiny, path, number):
+    played = StorageRound(tiny, number + list(PATHS).index(path))
+    played.run()
+    assert played.counts["write with rows"] > 0
+
+
+def test_unloading_keeps_the_trailing_spaces_that_loading_cannot_restore(tiny):
+    tiny.ours.clear()
+    tiny.ours.execute("CREATE TABLE spaced (free BPCHAR, fixed CHAR(3))")
+    tiny.ours.execute("INSERT INTO spaced VALUES ('a ', 'a ')")
+    tiny.ours.client.unload("spaced", file := io.BytesIO(), "jsonl")
+    assert json.loads(file.getvalue()) == {"free": "a ", "fixed": "a"}
+
+
+def test_every_type_of_postgresql_has_samples(tiny):
+    """The category Z has internal types. Neither they nor gtsvector take any input."""
+    tiny.theirs.clear()
+    for sql in (*TYPES, *OWN_TYPES):
+        tiny.theirs.ask(sql)
+    missing = """SELECT typname FROM pg_type WHERE typtype IN ('b', 'r', 'm') AND typarray <> 0 AND typcategory <> 'Z'
+        AND oid <> ALL ($1::regtype[])"""
+    assert tiny.theirs.ask(missing, [list(SAMPLES)]).rows == [["gtsvector"]]
+
+
 @pytest.mark.long
 @pytest.mark.fuzz
-def test_the_round_of_any_seed_agrees_with_postgresql(tiny, path, seed):
-    Round(tiny, seed + list(PATHS).index(path)).run()
+@pytest.mark.parametrize("kind", [Round, StorageRound])
+def test_the_round_of_any_seed_agrees_with_postgresql(tiny, path, seed, kind):
+    kind(tiny, seed + list(PATHS).index(path)).run()
 
 
 @pytest.mark.long

@@ -1,15 +1,19 @@
-"""Runs rounds of random statements until it has compared COUNT of them. Each round has the next seed."""
+"""Runs rounds of random statements until it has compared COUNT of them. Each seed has a round of each kind."""
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import random
 import sys
 import time
 from collections import Counter
 
 from tests.sql.both import both
-from tests.sql.fuzz.rounds import TINY_LIMITS, Differs, Round
+from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, TINY_LIMITS, Differs, Round, shortened
+from tests.sql.fuzz.storage import StorageRound
+
+KINDS = {each.NAME: each for each in (Round, StorageRound)}
 
 
 def main() -> int:
@@ -17,20 +21,23 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=100_000)
     parser.add_argument("--seed", type=int, default=random.randrange(10**9))
     parser.add_argument("--trace", action="store_true", help="print the writes and schema changes before a difference")
+    parser.add_argument("--only", choices=KINDS, help="run only this kind of round")
     arguments = parser.parse_args()
-    counts, seed, failures, begun = Counter[str](), arguments.seed, 0, time.monotonic()
-    with both(TINY_LIMITS) as sides:
+    counts, failures, begun = Counter[str](), 0, time.monotonic()
+    kinds = [arguments.only] if arguments.only else KINDS
+    rounds = ((seed, kind) for seed in itertools.count(arguments.seed) for kind in kinds)
+    with both(TINY_LIMITS, HISTORY_KEPT_MS) as sides:
         while counts.total() + failures < arguments.count:
-            played = Round(sides, seed)
+            seed, kind = next(rounds)
+            played = KINDS[kind](sides, seed)
             try:
                 played.run()
             except Differs as error:
                 failures += 1
-                print(*played.script * arguments.trace, f"DIFFERENT: {error}", sep="\n")
+                print(*map(shortened, played.script * arguments.trace), f"DIFFERENT: {error}", sep="\n")
             counts += played.counts
             seconds = time.monotonic() - begun
             print(f"seed {seed}: {counts.total()} statements, {failures} differences, {seconds:.0f} s", flush=True)
-            seed += 1
     print(dict(sorted(counts.items())))
     return int(failures > 0)
 

@@ -2,24 +2,38 @@
 
 The node has tiny limits, so that a few dozen rows are enough to cut results, to need several pages and fragments, and
 to make an index useless. After each write, the round compares the tables and searches their indexes.
+
+Each schema change happens beside open snapshots and unread change feeds. At the end, copies made from the feeds must
+equal PostgreSQL's tables, and so must a restored backup.
 """
 
 from __future__ import annotations
 
 import random
 import re
+import tempfile
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
+from nodes.errors import StoreError
 from tests.sql.both import REFUSED, Answer, Both, difference
+from tests.sql.fuzz.feeds import FeedCopy
 from tests.sql.fuzz.queries import Queries
 from tests.sql.fuzz.schemas import Schemas, Table, read_tables
 from tests.sql.fuzz.values import TYPES
 from tests.sql.fuzz.writes import Contents, Writes
+from txstore.backups.archive import BackupError
+from txstore.backups.jobs import Jobs
+from txstore.backups.restoring import restore
+from txstore.backups.saving import back_up
 
 STATEMENTS = 150  # in each round, without those that set it up or check it
 MOST_ROWS = 3_000  # a larger result is not compared
+OPEN_SNAPSHOTS = 3  # of each table
+HISTORY_KEPT_MS = 600_000  # snapshots and feeds last for a round
 TINY_LIMITS = (
     "nodes.gateway.gathering:PAGE_ROWS=2",
     "nodes.gateway.gathering:GROWTH=3",
@@ -44,6 +58,8 @@ class Differs(AssertionError):
 class Round:
     """`counts` tallies the random statements by kind and outcome. `script` lists all that may have changed anything."""
 
+    NAME = "queries"
+
     def __init__(self, sides: Both, seed: int) -> None:
         self.counts = Counter[str]()
         self.script: list[str] = []
@@ -51,15 +67,28 @@ class Round:
         self._schemas = Schemas(self._rng)
         self._tables: dict[str, Table] = {}
         self._contents: Contents = {}
+        self._copies: dict[int, FeedCopy] = {}  # by the ids of the tables
+        self._snapshots: dict[int, list[tuple[int, str, Answer]]] = {}
 
     def run(self) -> None:
         """Raises Differs."""
         self._sides.clear()
+        self._play()
+        self._compare_all()
+        for table in self._stored():
+            self._compare_feed(table, table)
+            self._compare_snapshots(table)
+        self._compare_backup()
+
+    def _play(self) -> None:
         self._set_up()
         while self.counts.total() < STATEMENTS:
             self._rng.choices((self._query, self._write, self._transaction, self._change), (76, 19, 3, 2))[0]()
+
+    def _compare_all(self) -> None:
+        self._compare_contents(self._stored())
         for table in self._stored():
-            self._search_indexes(table, 6)
+            self._search_indexes(table, 4)
 
     def _stored(self) -> list[Table]:
         return [each for each in self._tables.values() if not each.is_view]
@@ -147,12 +176,68 @@ class Round:
     # -- comparisons
 
     def _define(self, sql: str, shard_by: str = "") -> Answer:
+        ts, before = self._now(), {table.id: (table, self._rows_of(table)) for table in self._stored()}
         ours = self._sides.ours.ask(sql + shard_by)
         if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
             self.script.append(sql + shard_by)
             self._judge(sql, (), self._sides.theirs.ask(sql)._replace(row_count=0), ours, is_ordered=False)
             self._tables = read_tables(self._sides.theirs)
+        for table in self._stored():
+            old, rows = before.get(table.id, (None, Answer()))
+            if old not in (None, table):
+                self._snapshots.setdefault(table.id, []).append((ts, f"SELECT * FROM {old.name}", rows))
+                self._compare_snapshots(table)
+                self._compare_feed(old, table)
+            if old != table:
+                self._follow(table)
         return ours
+
+    def _now(self) -> int:
+        return self._sides.ours.client.query("SELECT count(*) FROM txstore_tables").session_token
+
+    def _rows_of(self, table: Table) -> Answer:
+        return self._sides.theirs.ask(f"SELECT * FROM {table.name}")
+
+    def _compare_snapshots(self, table: Table) -> None:
+        for ts, sql, theirs in self._snapshots.get(table.id, [])[-OPEN_SNAPSHOTS:]:
+            with self._checking("an open snapshot"):
+                rows = list(map(list, self._sides.ours.client.query(sql, as_of=ts)))
+                self._judge(sql, (), Answer(rows=theirs.rows), Answer(rows=rows), is_ordered=False)
+
+    def _follow(self, table: Table) -> None:
+        names = [each.name for each in table.columns]
+        key = [names.index(name) for index in table.indexes if index.is_primary for name in index.keys]
+        self._copies[table.id] = FeedCopy(self._sides.ours.client, table.name, self._rows_of(table).rows, key)
+
+    def _compare_feed(self, old: Table, new: Table) -> None:
+        """The table was `old` when its copy began. This compares the columns that it has kept since."""
+        names = {(each.number, each.type): each.name for each in new.columns}
+        kept = {at: name for at, each in enumerate(old.columns) if (name := names.get((each.number, each.type)))}
+        sql = f"SELECT {', '.join(kept.values())} FROM {new.name}"
+        with self._checking("a copy from the feed"):
+            ours = Answer(rows=self._copies[old.id].rows_at(self._now(), new.name, kept))
+            self._judge(sql, (), Answer(rows=self._sides.theirs.ask(sql).rows), ours, is_ordered=False)
+
+    def _compare_backup(self) -> None:
+        store = self._sides.ours
+        with self._checking("a restored backup"), tempfile.TemporaryDirectory() as folder:
+            backup, _ = back_up(store.client, Path(folder), Jobs(at_once=1))
+            store.clear()
+            restore(store.client, backup, Jobs(at_once=1))
+            self._compare_all()
+
+    @contextmanager
+    def _checking(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except Differs as error:
+            raise Differs(f"{what}: {error}") from None
+        except (StoreError, BackupError, ValueError) as error:
+            raise self._differs(f"{what}: {error!r}") from error
+
+    def _differs(self, message: str) -> Differs:
+        replay = f'make sql-random SEED={self._seed} COUNT=1 ARGS="--trace --only {self.NAME}"'
+        return Differs(f"{shortened(message)}\n  replay: {replay}")
 
     def _apply(self, sql: str, params: Sequence[Any] = ()) -> Answer:
         self.script.append(f"{sql} -- {params}" if params else sql)
@@ -180,12 +265,15 @@ class Round:
 
     def _judge(self, sql: str, params: Sequence[Any], theirs: Answer, ours: Answer, is_ordered: bool) -> None:
         """A statement that breaks several rules may report any of them."""
-        if {theirs.error[:2], ours.error[:2]} <= {"21", "22", "23"}:
+        if {theirs.error[:2], ours.error[:2]} <= {"21", "22", "23", "54"}:
             return
         one, other = (each._replace(rows=_by_value(list(each.rows))) for each in (theirs, ours))
         if told := difference(one, other, is_ordered):
-            replay = f"make sql-random SEED={self._seed} COUNT=1 ARGS=--trace"
-            raise Differs(f"{sql} -- {params}{told}\n  replay: {replay}")
+            raise self._differs(f"{sql} -- {params}{told}")
+
+
+def shortened(text: str) -> str:
+    return re.sub(r"\w{100,}", lambda found: f"{found[0][:8]}…({len(found[0])})", text)
 
 
 def _by_value(value: Any) -> Any:

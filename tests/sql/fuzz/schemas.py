@@ -14,13 +14,14 @@ ACTIONS = ("CASCADE", "CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT", "NO ACTI
 TIMINGS = ("", "", "", "", " DEFERRABLE", " DEFERRABLE INITIALLY DEFERRED")
 NOT_DEFERRABLE = (JSONB, INTERVAL, ARRAY)  # the store refuses a deferrable key with these types
 
-_COLUMNS = """SELECT relname, relkind = 'v', attname, format_type(atttypid, atttypmod), attnotnull, attgenerated <> ''
+_COLUMNS = """SELECT relname, relkind = 'v', pg_class.oid, relfilenode,
+    attname, format_type(atttypid, atttypmod), attnotnull, attgenerated <> '', attnum
     FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid
     WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'v') AND attnum > 0 AND NOT attisdropped
     ORDER BY relname, attnum"""
 _INDEXES = """SELECT indrelid::regclass, indexrelid::regclass, indisunique, indimmediate,
     array(SELECT pg_get_indexdef(indexrelid, n, false) FROM generate_series(1, indnkeyatts) AS n),
-    coalesce(pg_get_expr(indpred, indrelid), '')
+    coalesce(pg_get_expr(indpred, indrelid), ''), indisprimary
     FROM pg_index JOIN pg_class ON oid = indrelid WHERE relnamespace = 'public'::regnamespace ORDER BY indexrelid"""
 _REFERENCES = """SELECT conrelid::regclass, confrelid::regclass, pg_get_constraintdef(oid), conname
     FROM pg_constraint WHERE contype = 'f' ORDER BY conname"""
@@ -32,6 +33,7 @@ class Column(NamedTuple):
     type: str
     not_null: bool = False
     is_generated: bool = False
+    number: int = 0
 
     @property
     def kind(self) -> Kind:
@@ -44,6 +46,7 @@ class Index(NamedTuple):
     is_immediate: bool
     keys: list[str]
     condition: str
+    is_primary: bool
 
 
 class Reference(NamedTuple):
@@ -57,6 +60,8 @@ class Reference(NamedTuple):
 class Table:
     name: str
     is_view: bool = False
+    id: int = 0
+    file: int = 0  # PostgreSQL takes another one when it rewrites the rows
     columns: list[Column] = field(default_factory=list)
     indexes: list[Index] = field(default_factory=list)
     references: list[Reference] = field(default_factory=list)
@@ -72,8 +77,8 @@ class Table:
 
 def read_tables(postgres: Postgres) -> dict[str, Table]:
     tables: dict[str, Table] = {}
-    for name, is_view, *column in postgres.ask(_COLUMNS).rows:
-        tables.setdefault(name, Table(name, is_view)).columns.append(Column(*column))
+    for name, is_view, id, file, *column in postgres.ask(_COLUMNS).rows:
+        tables.setdefault(name, Table(name, is_view, id, file)).columns.append(Column(*column))
     for name, *index in postgres.ask(_INDEXES).rows:
         tables[name].indexes.append(Index(*index))
     for child, parent, text, name in postgres.ask(_REFERENCES).rows:

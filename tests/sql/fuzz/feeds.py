@@ -1,0 +1,42 @@
+"""Keeps a copy of a table from its change feed, as a consumer would."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from nodes.client import Cluster
+
+PAGE_CHANGES = 7
+
+
+class FeedCopy:
+    """Begins with the `rows` that the table has now. `key` has the positions of the primary key's columns, if any."""
+
+    def __init__(self, client: Cluster, table: str, rows: Sequence[list[Any]], key: list[int]) -> None:
+        self._client, self._rows, self._key = client, rows, key
+        self._position = client.changes(table).position
+
+    def rows_at(self, ts: int, table: str, columns: dict[int, str]) -> list[list[Any]]:
+        """Applies all changes, which end by `ts`. `columns` maps the positions of the columns that the table still
+        has to their current names. Raises StoreError, or ValueError if a change does not fit the copy."""
+        rows = [{at: row[at] for at in columns} for row in self._rows]
+        has_key = self._key and columns.keys() >= set(self._key)
+        position, resolved = self._position, 0
+        while resolved < ts:
+            page = self._client.changes(table, after=position, limit=PAGE_CHANGES)
+            position, resolved = page.position, page.resolved
+            for change in page.changes:
+                old, new = (
+                    None if row is None else {at: row[name] for at, name in columns.items()}
+                    for row in (change.before, change.after)
+                )
+                if old is not None:
+                    del rows[list(map(repr, rows)).index(repr(old))]
+                if new is not None and has_key and self._key_of(new) in map(self._key_of, rows):
+                    raise ValueError(f"{change} overwrites another row")
+                rows += [] if new is None else [new]
+        return [list(row.values()) for row in rows]
+
+    def _key_of(self, row: dict[int, Any]) -> str:
+        return repr([row[at] for at in self._key])
