@@ -23,7 +23,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-head
 
 .PHONY: help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests decay histories harm failover soak bench \
 	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \
-	packages protocol-fuzz large-dump psycopg-suite
+	packages protocol-fuzz large-dump psycopg-suite sql-suites
 
 help:
 	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
@@ -48,6 +48,7 @@ help:
 	@echo "make drill         cause six faults under load, and show what reports each first (ARGS=\"--steady 60\"); needs root"
 	@echo "make soak          check that memory and disk use stay flat under full load (MINUTES=30)"
 	@echo "make sql-random    compare random queries and writes with PostgreSQL (COUNT=100000 SEED=7)"
+	@echo "make sql-suites    compare with PostgreSQL on its own regression and isolation suites (FILES=\"join nowait\")"
 	@echo "make sql-logic     run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
 	@echo "make sql-django    replay recorded statements of Django's tests on both (FILE=recorded.jsonl.xz)"
 	@echo "make protocol-fuzz send malformed messages to the SQL server (ROUNDS=100000)"
@@ -155,6 +156,9 @@ soak: venv
 sql-random: COUNT = 100000
 sql-random: venv
 	$(PYTHON) -m tests.sql.fuzz --count $(COUNT) $(if $(SEED),--seed $(SEED)) $(ARGS)
+
+sql-suites: venv
+	$(PYTHON) -m tests.sql.suites $(FILES) $(ARGS)
 
 sql-logic: venv
 	$(PYTHON) -m tests.sql.logic $(FILES)

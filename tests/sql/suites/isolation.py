@@ -1,0 +1,196 @@
+"""Runs the permutations of a file of the isolation suite on the store and on PostgreSQL.
+
+The store is always serializable and its readers take locks, so other steps wait or fail than in PostgreSQL. If the
+answers differ, PostgreSQL therefore runs the store's transactions one after the other, in each order that real time
+allows. One order must give all of the store's answers and its final rows. A transaction that has lost a conflict is
+left out, and its permutation is counted separately.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import re
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from nodes.tokens import statements_of
+from tests.sql.suites.sessions import ABOUT_PLANS, DIFFERENT, EQUAL, FAILING, REFUSED, Database, Outcome, Reply, Session
+
+SERIAL = "equal to a serial run"
+SERIALIZATION_FAILURE = "serialization failure, the rest equal to a serial run"
+LOCK_FAILURE = "NOWAIT or timeout, the rest equal to a serial run"
+SETUP_REFUSED = "follows from a refusal in the setup"
+BLOCKED_S = 0.4  # a step that takes longer is taken to wait for a lock, and the next one begins
+MAX_ORDERS = 100
+_NO_LOCK = ("55P03", "57014")
+_TOKEN = re.compile(r'#[^\n]*|\([^)]*\)|(\{.*?\}(?=[ \t]*(?:#[^\n]*)?$)|"[^"]*"|\w+)', re.S | re.M)
+_TABLES = "SELECT tablename FROM pg_tables WHERE schemaname = 'public' AND tablename !~ '^txstore_' ORDER BY 1"
+
+
+class Step(NamedTuple):
+    session: str
+    statements: list[str]
+
+
+@dataclass
+class Spec:
+    """`first` and `last` are the setups and teardowns of the sessions."""
+
+    setup: list[str] = field(default_factory=list)
+    first: list[Step] = field(default_factory=list)
+    last: list[Step] = field(default_factory=list)
+    steps: dict[str, Step] = field(default_factory=dict)
+    permutations: list[list[str]] = field(default_factory=list)
+
+
+@dataclass
+class Transaction:
+    session: str
+    begun: float
+    ended: float = 0
+    answers: list[tuple[str, Reply]] = field(default_factory=list)
+
+
+class History(NamedTuple):
+    transactions: list[Transaction]
+    tables: dict[str, list[str]]
+
+    def replies(self) -> list[Reply]:
+        return [reply for each in self.transactions for _, reply in each.answers]
+
+
+def parse(text: str) -> Spec:
+    spec, session = Spec(), ""
+    tokens = (each.strip('"') for each in _TOKEN.findall(text) if each)
+    for token in tokens:
+        if token == "session":
+            session = next(tokens)
+        elif token == "step":
+            name = next(tokens)
+            spec.steps[name] = Step(session, _split(next(tokens)))
+        elif token in ("setup", "teardown") and session:
+            (spec.first if token == "setup" else spec.last).append(Step(session, _split(next(tokens))))
+        elif token in ("setup", "teardown"):
+            spec.setup += _split(next(tokens)) * (token == "setup")
+        elif token == "permutation":
+            spec.permutations.append([])
+        else:
+            spec.permutations[-1].append(token)
+    return spec
+
+
+def _split(block: str) -> list[str]:
+    script = block[1:-1]
+    found = [script[tokens[0].start : tokens[-1].end] for tokens in statements_of(script)]
+    return [sql for sql in found if not ABOUT_PLANS.match(sql)]
+
+
+def _interleavings(sessions: list[list[str]]) -> Iterator[list[str]]:
+    if not any(sessions):
+        yield []
+    for at, steps in enumerate(sessions):
+        for rest in _interleavings([*sessions[:at], steps[1:], *sessions[at + 1 :]]) if steps else ():
+            yield [steps[0], *rest]
+
+
+def _set_up(spec: Spec, database: Database) -> Reply:
+    """Returns the first error, if there is one."""
+    with closing(database.emptied()) as session:
+        return next((reply for reply in map(session.ask, spec.setup) if reply.error), Reply())
+
+
+def _tables(database: Database) -> dict[str, list[str]]:
+    with closing(Session(database.address)) as session:
+        return {name: sorted(map(repr, session.ask(f'TABLE "{name}"').rows)) for (name,) in session.ask(_TABLES).rows}
+
+
+def _play(spec: Spec, permutation: list[str], database: Database) -> History:
+    names = sorted({step.session for step in spec.steps.values()})
+    sessions = {name: Session(database.address) for name in names}
+    transactions: dict[str, list[Transaction]] = {name: [] for name in names}
+
+    def send(step: Step) -> None:
+        session, own = sessions[step.session], transactions[step.session]
+        for sql in step.statements:
+            if session.is_idle:
+                own.append(Transaction(step.session, time.monotonic()))
+            own[-1].answers.append((sql, session.ask(sql)))
+            own[-1].ended = time.monotonic()
+
+    with ExitStack() as stack:
+        threads, futures = {name: stack.enter_context(ThreadPoolExecutor(1)) for name in names}, []
+        for step in (*spec.first, *(spec.steps[name] for name in permutation), *spec.last):
+            futures.append(threads[step.session].submit(send, step))
+            wait(futures, BLOCKED_S)
+        futures += [threads[name].submit(sessions[name].close) for name in names]
+    for future in futures:
+        future.result()
+    return History([each for name in names for each in transactions[name]], _tables(database))
+
+
+def _orders(transactions: list[Transaction]) -> Iterator[list[Transaction]]:
+    """Yields the orders in which no transaction comes before one that had ended when it began."""
+    if not transactions:
+        yield []
+    for first in sorted(transactions, key=lambda each: each.ended):
+        if all(first.begun <= each.ended for each in transactions):
+            for rest in _orders([each for each in transactions if each is not first]):
+                yield [first, *rest]
+
+
+def _replayed(spec: Spec, order: list[Transaction], ours: History, postgres: Database) -> str:
+    """Returns the first difference. It leaves out advisory locks, with which the files only order their steps."""
+    _set_up(spec, postgres)
+    with ExitStack() as stack:
+        names = {each.session for each in order}
+        sessions = {name: stack.enter_context(closing(Session(postgres.address))) for name in names}
+        for transaction in order:
+            session = sessions[transaction.session]
+            for sql, reply in transaction.answers:
+                if reply.error in _NO_LOCK:
+                    session.ask(FAILING)
+                elif "pg_advisory" not in sql and not (theirs := session.ask(sql)).equals(reply):
+                    return f"{sql}\nPostgreSQL: {theirs}\nstore:      {reply}"
+            session.ask("ROLLBACK")
+    return "" if (tables := _tables(postgres)) == ours.tables else f"PostgreSQL: {tables}\nstore:      {ours.tables}"
+
+
+def serial_difference(spec: Spec, ours: History, postgres: Database) -> str:
+    """Returns "" if some order explains the history, and otherwise the first difference in the order of commits."""
+    orders = list(itertools.islice(_orders(ours.transactions), MAX_ORDERS))
+    differences = list(itertools.takewhile(bool, (_replayed(spec, order, ours, postgres) for order in orders)))
+    return differences[0] if len(differences) == len(orders) else ""
+
+
+def _judge(spec: Spec, permutation: list[str], ours: History, postgres: Database) -> Outcome:
+    subject, replies = " ".join(permutation), ours.replies()
+    if refusals := [each for each in replies if each.is_refusal]:
+        return Outcome(REFUSED, subject, refusals[0].message)
+    _set_up(spec, postgres)
+    theirs = _play(spec, permutation, postgres)
+    if theirs.tables == ours.tables and all(map(Reply.equals, theirs.replies(), replies)):
+        return Outcome(EQUAL, subject)
+    kept = [each for each in ours.transactions if all(reply.error != "40001" for _, reply in each.answers)]
+    if difference := serial_difference(spec, History(kept, ours.tables), postgres):
+        return Outcome(DIFFERENT, subject, difference)
+    if kept != ours.transactions:
+        return Outcome(SERIALIZATION_FAILURE, subject)
+    return Outcome(LOCK_FAILURE if any(each.error in _NO_LOCK for each in replies) else SERIAL, subject)
+
+
+def run(path: Path, store: Database, postgres: Database, count: int) -> Iterator[Outcome]:
+    """Runs a fixed sample of at most `count` permutations. A file that lists none means all."""
+    spec, failure = parse(path.read_text()), Reply()
+    sessions = [list(names) for _, names in itertools.groupby(spec.steps, lambda name: spec.steps[name].session)]
+    permutations = spec.permutations or list(_interleavings(sessions))
+    for permutation in random.Random(0).sample(permutations, min(count, len(permutations))):
+        if failure.error or (failure := _set_up(spec, store)).error:
+            yield Outcome(SETUP_REFUSED if failure.is_refusal else DIFFERENT, " ".join(permutation), str(failure))
+        else:
+            yield _judge(spec, permutation, _play(spec, permutation, store), postgres)

@@ -1,0 +1,162 @@
+"""Runs a file of the regression suite on the store and on two PostgreSQL servers.
+
+The *twin* keeps only what the store has accepted. So it has the store's tables and rows, and must give the store's
+answers. The *original* runs every statement. If its answer is another one, an earlier refusal has changed what the
+statement tests, and the agreement with the twin is counted separately.
+
+Many files keep their data in temporary tables, or make it with CREATE TABLE AS, and the store refuses both. So all
+three get ordinary tables and INSERT instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from nodes.tokens import statements_of, tokens_of
+from tests.sql.suites.sessions import ABOUT_PLANS, DIFFERENT, EQUAL, FAILING, REFUSED, Database, Outcome, Reply, Session
+
+FOLLOWS, LEFT_OUT = "follows from an earlier refusal", "not sent (plans, psql's variables)"
+DDL_STAYS = "differs: ROLLBACK does not undo DDL"
+ROW_AS_TEXT = "differs: the row type of a table is described as text"
+
+_TEMPORARY = re.compile(r"^(create\s+(?:or\s+replace\s+)?)temp(?:orary)?\s+(?!.*\bon commit\b)", re.I | re.S)
+_FROM_QUERY = re.compile(r"create\s+table\s+([\w.]+)\s*(?:\([\w\s,]*\))?\s*\bas\b(?!.*with no data)(.*)", re.I | re.S)
+_DDL = re.compile(r"(create|alter|drop|truncate|comment)\b(?!.*concurrently)", re.I | re.S)
+_WRITE = re.compile(r"(insert|update|delete|merge|copy|with|set(?! (local|transaction)))\b", re.I)
+_SETUP = re.compile(r"(?:create table|create type|insert into|copy) (\w+)", re.I)
+_COLUMNS = """SELECT string_agg(format('%I %s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
+    FROM pg_attribute WHERE attrelid = '{}'::regclass AND attnum > 0"""
+
+
+class Statement(NamedTuple):
+    sql: str
+    data: str = ""
+
+
+def statements(script: str, folder: Path) -> Iterator[Statement]:
+    """Splits a script as psql does, and leaves out psql's own commands. COPY gets a file's data through STDIN."""
+    lines, text, file = iter(script.splitlines(keepends=True)), "", None
+    for line in lines:
+        if named := re.match(r"\\set filename :abs_srcdir '/(data/.*)'", line):
+            file = folder / named[1]
+        line = re.sub(r"\\g(set|x|exec|desc)?\b[^']*$", ";\n", line)
+        text += "" if line.startswith("\\") else line
+        while ";" in line and (span := _first_statement(text)):
+            sql, text = text[span[0] : span[1]].replace("\\;", ";"), text[span[1] + 1 :]
+            if file and "FROM :'filename'" in sql:
+                yield Statement(sql.replace(":'filename'", "STDIN"), file.read_text())
+            elif re.search(r"\bcopy\b.*\bfrom\s+stdin", sql, re.I | re.S):
+                data, rest = _copy_data("".join(lines))
+                yield Statement(sql, data)
+                yield from statements(rest, folder)
+            elif sql:
+                yield Statement(sql)
+
+
+def _copy_data(script: str) -> tuple[str, str]:
+    """Returns the data at the start of the script, and the rest. A COPY that is meant to fail at once may have none."""
+    found = re.match(r"((?:(?!copy ).*\n)*?)\\\.\n", script, re.I)
+    return (found[1], script[found.end() :]) if found else ("", script)
+
+
+def _first_statement(text: str) -> tuple[int, int] | None:
+    tokens, depth, before = tokens_of(text), 0, ""
+    for word, start, _ in tokens:
+        depth += (word == "(" or (before, word) == ("begin", "atomic")) - (
+            word == ")" or (before, word) == (";", "end")
+        )
+        if word == ";" and depth <= 0 and before != "\\":
+            return tokens[0].start, start
+        before = word
+    return None
+
+
+def _is_ordered(sql: str) -> bool:
+    depth = 0
+    for token in tokens_of(sql):
+        depth += (token.word == "(") - (token.word == ")")
+        if token.word == "order" and not depth:
+            return True
+    return False
+
+
+class Comparison:
+    def __init__(self, store: Session, twin: Session, original: Session) -> None:
+        self._store, self._twin, self._original = store, twin, original
+        self._open_ddl: list[str] = []
+
+    def run(self, statement: Statement) -> Iterator[Outcome]:
+        sql = _TEMPORARY.sub(r"\1", statement.sql)
+        if ABOUT_PLANS.match(sql) or re.search(r"[\s(=]:['\"]?[a-z_]{2,}\w*['\"]?($|[\s,):])", sql):
+            yield Outcome(LEFT_OUT, sql)
+            return
+        for each in self._without_create_as(sql):
+            yield self._compare(each, statement.data)
+
+    def _without_create_as(self, sql: str) -> list[str]:
+        if not (found := _FROM_QUERY.match(sql)) or not self._twin.is_idle:
+            return [sql]
+        columns = self._twin.ask(f"BEGIN; {sql} WITH NO DATA; {_COLUMNS.format(found[1])}")
+        self._twin.ask("ROLLBACK")
+        if columns.error:
+            return [sql]
+        return [f"CREATE TABLE {found[1]} ({columns.rows[0][0] or ''})", f"INSERT INTO {found[1]} {found[2]}"]
+
+    def _compare(self, sql: str, data: str) -> Outcome:
+        ours, original = self._store.ask(sql, data), self._original.ask(sql, data)
+        twin = self._follow(sql, data, ours)
+        if self._keeps_ddl(sql, ours):
+            return Outcome(DDL_STAYS, sql)
+        if ours.is_refusal:
+            return Outcome(EQUAL if ours == original else REFUSED, sql, ours.message)
+        if not ours.equals(twin, _is_ordered(sql)):
+            if ours.with_own_types_as_text().equals(twin.with_own_types_as_text(), _is_ordered(sql)):
+                return Outcome(ROW_AS_TEXT, sql, str(ours.columns))
+            order = "the same rows in another order\n" * ours.equals(twin)
+            return Outcome(DIFFERENT, sql, f"{order}PostgreSQL: {twin}\nstore:      {ours}")
+        return Outcome(EQUAL if ours.equals(original) else FOLLOWS, sql)
+
+    def _follow(self, sql: str, data: str, ours: Reply) -> Reply:
+        """Returns the twin's answer. If the statement has failed on the store, it has no effect on the twin either."""
+        twin = self._twin
+        if ours.is_refusal:
+            reply = ours
+        elif ours.error and twin.is_idle and (_DDL.match(sql) or _WRITE.match(sql)) and len(statements_of(sql)) == 1:
+            reply = twin.ask(f"BEGIN; {sql}", data)
+            deferred = twin.ask("SET CONSTRAINTS ALL IMMEDIATE")
+            reply = deferred if deferred.error and not reply.error else reply
+        else:
+            reply = twin.ask(sql, data)
+        if ours.error and not twin.is_idle:
+            twin.ask("ROLLBACK" if self._store.is_idle else FAILING)
+        return reply
+
+    def _keeps_ddl(self, sql: str, ours: Reply) -> bool:
+        """Returns whether the statement has rolled back DDL. The store keeps that, so the twin repeats it."""
+        if not self._store.is_idle:
+            self._open_ddl += [sql] if _DDL.match(sql) and not ours.error else []
+            return False
+        kept, self._open_ddl = self._open_ddl * (ours.tag != "COMMIT"), []
+        for each in kept:
+            self._twin.ask(each)
+        return bool(kept)
+
+
+def run(folder: Path, name: str, store: Database, twin: Database, original: Database) -> Iterator[Outcome]:
+    """Begins with those of the suite's common tables that the file mentions. They count only if they differ."""
+    script, setup = ((folder / "sql" / f"{each}.sql").read_text(errors="replace") for each in (name, "test_setup"))
+    words = set(re.findall(r"\w+", script.lower()))
+    words |= {source for copy, source in (("onek2", "onek"), ("tenk2", "tenk1")) if copy in words}
+    with closing(store.emptied()) as ours, closing(twin.emptied()) as second, closing(original.emptied()) as third:
+        comparison = Comparison(ours, second, third)
+        for statement in statements(setup, folder):
+            if (found := _SETUP.match(statement.sql)) and found[1].lower() in words:
+                yield from (each for each in comparison.run(statement) if each.verdict == DIFFERENT)
+        for session in (second, third):
+            session.ask("ANALYZE; SET statement_timeout = '1min'")
+        for statement in statements(script, folder):
+            yield from comparison.run(statement)
