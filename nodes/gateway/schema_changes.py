@@ -117,12 +117,12 @@ class SchemaChanger:
             Task(_drop_staged(self._gateway, self._request.builder), lambda _: None)
 
     async def _read_last_values(self, sequences: list[TableDef]) -> None:
-        try:
+        with suppress(StalePlan):
             for each in sequences:
                 state = await self._gateway.sequences.take(each, 0, self._deadline)
                 self._request.last_values[each.id] = state.last_value
-        except StalePlan:
-            await self._statements.refresh_catalog(self._deadline)
+            return
+        await self._statements.refresh_catalog(self._deadline)
 
     async def _stage(self, commit: Commit) -> None:
         self._has_staged = True

@@ -188,6 +188,9 @@ class Author:
             column = rng.choice(list(table.words))
             changes = [f"{column} = {self._value(table, column)}"]
         free = [column for column in table.keys if column not in table.shard_by]
+        texts = [column for column in table.keys if f"{column} TEXT" in table.sql or f"{column} BYTEA" in table.sql]
+        if len(texts) > 1:  # the length of the new key would be unknown, so the statement would be gathered
+            free = [column for column in free if column not in texts]
         if free and rng.random() < 0.5:
             column = rng.choice(free)
             changes = [f"{column} = {self._value(table, column)}"]  # the row moves within its shard

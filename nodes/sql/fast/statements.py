@@ -7,6 +7,7 @@ its own rows: no index, foreign key, generated column or constraint that only Po
 from __future__ import annotations
 
 from nodes.sql import types
+from nodes.sql.binding import MAX_KEY_BYTES
 from nodes.sql.catalog import Entries
 from nodes.sql.fast.expressions import Names, Scope, Typed, Untranslatable, constant, texts
 from nodes.sql.fast.routes import Pool, route, where
@@ -79,6 +80,12 @@ def _refuse_ties(
                 raise Untranslatable
 
 
+def _may_make_long_key(table: TableDef, changes: dict[int, Typed]) -> bool:
+    values = [changes[at].constant if at in changes else None for at in table.unbounded_key]
+    size = sum([4 * len(each) if isinstance(each, str | bytes) else MAX_KEY_BYTES for each in values])
+    return size >= MAX_KEY_BYTES and not changes.keys().isdisjoint(table.unbounded_key)
+
+
 def _change(scope: Scope, query: Node, table: TableDef, entries: Entries, returning: str) -> Search:
     condition, equalities = where(scope, query["jointree"]["quals"])
     changes = _targets(scope, query, table)
@@ -87,8 +94,8 @@ def _change(scope: Scope, query: Node, table: TableDef, entries: Entries, return
         head = f"DELETE FROM {table.physical}"
     else:
         _refuse_ties(entries, table, list(changes))
-        if set(changes) & {*table.shard_by, *table.unbounded_key}:
-            raise Untranslatable  # the row may move to another shard, or its key may get too long
+        if set(changes) & set(table.shard_by) or _may_make_long_key(table, changes):
+            raise Untranslatable  # the row may move to another shard, or PostgreSQL must judge its key
         head = f"UPDATE {table.physical} SET "
         head += ", ".join(f"{table.columns[at].sql} = {item.sql}" for at, item in changes.items())
     pool = Pool(scope.parameters)
