@@ -54,7 +54,7 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, is_qualified:
         mirror.load(loaded)
         plan, query = _describe(mirror, given.sql, is_qualified)
     refuse_physical(mirror, query)
-    if literals := time_literals(given.sql, query, now_us, mirror.times.zone):
+    if literals := time_literals(mirror.connection, given.sql, query, now_us, mirror.times.zone):
         given = given.edited(literals)
         plan, query = _describe(mirror, given.sql, is_qualified)
     plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not literals

@@ -6,6 +6,7 @@ for an index that did not see it. COPY always applies these rules, so they are s
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from nodes.errors import BadRequest, NotSupported
 from nodes.mirror.connection import Connection, Result, string
 from nodes.requests import DEFAULT_TIMES, TimeSettings, Value
 from nodes.sql import types
-from nodes.sql.catalog import Entries
+from nodes.sql.catalog import Entries, closure
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.schema import BYTEA, TableDef, quote
@@ -100,7 +101,17 @@ def filling(
 def named_in(entries: Entries, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
     """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
     places = [at for at in table.visible if table.columns[at].type.startswith(("REGCLASS", "REGTYPE", "REGNAMESPACE"))]
-    return entries.mentioned({word for at in places for row in rows for word in mentioned(row[at] or "")})
+    words = {word for at in places for row in rows for word in mentioned(row[at] or "")}
+    for at in [at for at in table.visible if _has_identifier_field(entries, table.columns[at].type)]:
+        pieces = {piece for row in rows for piece in re.split(r'[\\"]+', row[at] or "")}  # each level adds quotes
+        words |= pieces | mentioned(" ".join(pieces))
+    return entries.mentioned(words)
+
+
+def _has_identifier_field(entries: Entries, type: str) -> bool:
+    """Returns whether a user's type has a REGCLASS or the like at any depth. Then all its fields count as names."""
+    parts = [] if types.is_built_in(type) else closure(entries.mentioned(mentioned(type)), entries.needs)
+    return any(re.search(r" reg(class|type|namespace)\b", each.script) for each in parts)
 
 
 def refuse_new_names(entries: Entries, table: TableDef, rows: Sequence[Row], known: list[TableDef]) -> None:

@@ -34,7 +34,7 @@ def refuse_physical(mirror: Mirror, query: Node) -> None:
             raise NotSupported(f"the function {mirror.function(node['funcid'])}: the admin shows the store's sizes")
     columns = [node for node in nodes if _system_column(node)]
     if columns and any(node.get("relkind") == "r" and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
-        harmless = {id(each) for each in _harmless(query, nodes)}
+        harmless = {id(each) for each in _harmless(mirror, query, nodes)}
         for name in [_system_column(each) for each in columns if id(each) not in harmless]:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
 
@@ -52,7 +52,7 @@ def _system_column(node: Node) -> str:
     return _SYSTEM_COLUMNS.get(node["varattno"], "") if node[""] == "VAR" else ""
 
 
-def _harmless(query: Node, nodes: list[Node]) -> list[Node]:
+def _harmless(mirror: Mirror, query: Node, nodes: list[Node]) -> list[Node]:
     """Returns the uses whose answers are right: `tableoid::regclass`, the `xmax = 0` that tells which rows an upsert
     has inserted, and a `ctid` that an UPDATE or a DELETE only compares with another one."""
     found = [node["arg"] for node in nodes if node[""] == "RELABELTYPE" and node["resulttype"] == _REGCLASS]
@@ -61,9 +61,14 @@ def _harmless(query: Node, nodes: list[Node]) -> list[Node]:
             found += [each for each in node["args"] if _system_column(each) == "xmax"]
     if query["commandType"] in (UPDATE, DELETE) and not any(map(_converts_tid, nodes)):
         outputs = tree.walk([[node["targetList"], node["returningList"]] for node in nodes if _is_write(node)])
-        if all(_type(each) not in (*_TIDS, _RECORD) for each in outputs):
+        if all(_type(each) not in (*_TIDS, _RECORD) for each in outputs) and not _has_stored_tids(mirror, nodes):
             found += [node for node in nodes if _system_column(node) == "ctid"]
     return found
+
+
+def _has_stored_tids(mirror: Mirror, nodes: list[Node]) -> bool:
+    tables = filter(None, [mirror.entry_of(node["relid"]) for node in nodes if node.get("relkind") == "r"])
+    return any(table.columns[at].type in ("TID", "TID[]") for table in tables for at in table.visible)
 
 
 def _is_write(node: Node) -> bool:

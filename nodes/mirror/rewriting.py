@@ -9,20 +9,21 @@ import re
 from datetime import date, timedelta
 
 from nodes.errors import BadRequest
-from nodes.mirror.connection import Connection
+from nodes.mirror.connection import Connection, string
 from nodes.sql import text, tree
 from nodes.sql.tree import Node
 from nodes.sql.values import moments
 from nodes.tokens import Token, tokens_of
 
 _TIME_WORDS = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
+_ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 
 _DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
     map(str, (1082, 1083, 1114, 1184, 1266, 1182, 1183, 1115, 1185, 1270, *range(3908, 3914), 4533, 4534, 4535))
 )
 _KEYWORDS = re.compile(
-    r"\b(current_(timestamp|date|time|user|role|catalog)|localtime(stamp)?|(session_)?user)\b", re.I | re.ASCII
+    r"\b(current_(timestamp|date|time|user|role|catalog|schema)|localtime(stamp)?|(session_)?user)\b", re.I | re.ASCII
 )
 _FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then refuses to analyse it
 
@@ -83,16 +84,30 @@ def _syntax_error_at(connection: Connection, sql: str) -> int:
     return position
 
 
-def time_literals(sql: str, query: Node, now_us: int, zone: str) -> list[tuple[Token, str]]:
+def time_literals(connection: Connection, sql: str, query: Node, now_us: int, zone: str) -> list[tuple[Token, str]]:
     """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times."""
-    if not _TIME_WORDS.search(sql):
-        return []
-    now = str(moments.local_text(now_us, zone) if zone else moments.moment_to_text(now_us))
-    values = {word: str(date.fromisoformat(now[:10]) + timedelta(days)) for word, days in _DAYS.items()} | {"now": now}
     nodes = [node for node in tree.walk(query) if node.get("consttype", node.get("resulttype")) in _TIME_TYPES]
     offsets = {int(each["location"]) for node in nodes if (each := node.get("arg", node))[""] == "CONST"}
+    if not offsets:
+        return []
+    suspects = [each for each in _strings(sql) if _TIME_WORDS.search(each.word) or _ESCAPED.search(each.word)]
+    literals = [each for each in suspects if len(sql[: each.start].encode()) in offsets]
+    texts = {word: connection.rows(f"SELECT {word}")[0][0] for word in {each.word for each in literals}}
     return [
-        (token, _TIME_WORDS.sub(lambda word: values[word[1].lower()], token.word))
-        for token in tokens_of(sql)
-        if _TIME_WORDS.search(token.word) and len(sql[: token.start].encode()) in offsets
+        (each, string(_TIME_WORDS.sub(lambda word: _time(word[1].lower(), now_us, zone), texts[each.word])))
+        for each in literals
+        if _TIME_WORDS.search(texts[each.word])
     ]
+
+
+def _time(word: str, now_us: int, zone: str) -> str:
+    now = str(moments.local_text(now_us, zone) if zone else moments.moment_to_text(now_us))
+    return now if word == "now" else str(date.fromisoformat(now[:10]) + timedelta(_DAYS[word]))
+
+
+def _strings(sql: str) -> list[Token]:
+    """Returns each string constant as one token, together with its U&, its further lines and its UESCAPE."""
+    tokens, letters = tokens_of(sql), {"u": "u", "&": "&", "uescape": "e"}
+    kinds = "".join(["'" if each.word[-1] in "'$" else letters.get(each.word, " ") for each in tokens])
+    spans = [(tokens[each.start()].start, tokens[each.end() - 1].end) for each in re.finditer("(u&)?'+(e')?", kinds)]
+    return [Token(sql[start:end], start, end) for start, end in spans]

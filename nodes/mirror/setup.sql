@@ -89,6 +89,17 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
                 WHEN own ~ '^\d+ *.B$' AND s.unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
                 ELSE coalesce(own, s.setting) END)) AS shown
         WHERE own IS NOT NULL OR txstore_shares_setting(s.name)$b$);
+    CALL txstore_replace('current_schemas(bool)', $b$
+        DECLARE path text := txstore_session() -> 'settings' ->> 'search_path'; BEGIN
+            IF path IS NULL THEN RETURN txstore_real_current_schemas($1); END IF;
+            RETURN ARRAY(SELECT s FROM unnest('{pg_catalog, public}'::name[]) AS s
+                WHERE strpos(path, s) > 0 OR $1 AND s = 'pg_catalog' ORDER BY strpos(path, s));
+        END$b$);
+    CALL txstore_replace('"current_schema"()', 'RETURN (current_schemas(false))[1]');
+    -- Every writer has the rights of the owner, and so sees its own name.
+    CALL txstore_replace('pg_get_userbyid(oid)', $b$RETURN coalesce(CASE
+        WHEN replace(txstore_real_pg_get_userbyid($1), '_writer', '') = replace(txstore_role(), '_writer', '')
+        THEN (txstore_session() ->> 'user')::name END, txstore_real_pg_get_userbyid($1))$b$);
     -- The functions that check privileges take the names of the client's user and of its database.
     FOR each IN SELECT oid, proname, proargtypes, pronargs, pronargs = min(pronargs) OVER (PARTITION BY proname) AS is_own
         FROM pg_proc WHERE proname ~ '^(has_.*_privilege|pg_has_role)$'
@@ -418,6 +429,8 @@ IF kind = 'table' THEN RETURN (
             WHEN reloftype <> 0 THEN 'a typed table' WHEN relreplident <> 'd' THEN 'REPLICA IDENTITY'
             WHEN relpersistence = 't' THEN 'a temporary table' WHEN relpersistence = 'u' THEN 'SET UNLOGGED'
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
+            WHEN EXISTS (SELECT FROM pg_attrdef WHERE adrelid = id AND adbin::text ~ ':varattno -')
+                THEN 'the system column tableoid in a generated column'
             ELSE '' END,
         'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', conbin,
             'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),

@@ -82,6 +82,14 @@ def test_a_savepoint_outlasts_a_timeout(holder, connection: Connection, setting:
     assert rows(connection) == ROWS[:1]
 
 
+def test_a_lock_timeout_does_not_use_up_an_idempotency_key(holder, connection: Connection) -> None:
+    connection.execute("SET lock_timeout = 100; SET txstore.idempotency_key = '0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1'")
+    assert sqlstate(connection, BLOCKED) == "55P03"
+    holder.execute("ROLLBACK")
+    connection.execute("RESET lock_timeout")
+    assert connection.execute(BLOCKED).rowcount == 1
+
+
 @pytest.mark.parametrize("begin", ["", "BEGIN", long("BEGIN; SAVEPOINT s")])
 def test_the_statement_timeout_ends_a_computation(holder, connection: Connection, begin: str) -> None:
     for sql in ("SELECT pg_sleep(600)", "INSERT INTO t SELECT 3, 3 FROM pg_sleep(600)"):
@@ -140,7 +148,22 @@ def test_a_transaction_cannot_destroy_what_its_rollback_would_not_bring_back(hol
     assert not [sql for sql in HARMLESS if split(sql)[0].destroys]
 
 
+def test_a_transaction_can_set_a_default_but_not_replace_one(connection: Connection) -> None:
+    connection.execute('CREATE TABLE defaults ("A b" int)')
+    for expected in (None, "25001"):
+        assert sqlstate(connection, 'BEGIN; ALTER TABLE ONLY public.defaults ALTER "A b" SET DEFAULT 1') == expected
+        connection.execute("ROLLBACK")
+
+
 # -- settings and clauses
+
+
+def test_maintenance_checks_its_names(connection: Connection, tables: None) -> None:
+    expected = {
+        "VACUUM nosuch": "42P01", "ANALYZE t (n), nosuch": "42P01", "ANALYZE t (nosuch)": "42703", "VACUUM": None,
+        "VACUUM t t": "42601", "VACUUM FULL ANALYZE public.t (id, n), kids": None, "VACUUM (ANALYZE) pg_class": None,
+    }  # fmt: skip
+    assert {sql: sqlstate(connection, sql) for sql in expected} == expected
 
 
 def test_what_would_have_no_effect_is_refused(connection: Connection, tables: None) -> None:

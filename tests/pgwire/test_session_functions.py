@@ -22,6 +22,22 @@ def test_a_view_of_the_catalogs_knows_the_session(connection: psycopg.Connection
     assert connection.execute("TABLE here").fetchall() == [("admin", "txstore")]
 
 
+def test_the_current_schema_follows_the_search_path(connection: psycopg.Connection[Any]) -> None:
+    own, both = "pg_catalog", ["pg_catalog", "public"]
+    paths = [(own, own, [own]), ("''", None, [own]), ("pg_catalog, public", own, both), ("DEFAULT", "public", both)]
+    for path, first, searched in paths:
+        connection.execute(f"SET search_path = {path}")
+        found = connection.execute("SELECT current_schema, current_schema(), current_schemas(true)").fetchone()
+        assert found == (first, first, searched)
+
+
+def test_a_writer_finds_its_tables_by_their_owner(connection: psycopg.Connection[Any]) -> None:
+    connection.execute("CREATE TABLE owned ()")
+    found = connection.execute("SELECT tablename FROM pg_tables WHERE tableowner = current_user").fetchall()
+    assert ("owned",) in found
+    assert ("pg_class",) not in found
+
+
 def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection: psycopg.Connection[Any]) -> None:
     expected = {
         "upper(current_setting('application_name'))": "IT'S ME",

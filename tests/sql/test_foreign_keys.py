@@ -26,6 +26,8 @@ CASES = [
     long(("inet", "inet", "10.0.0.1", "10.0.0.1/32", "10.0.0.1/8")),
     ("priced", "priced", '(1.0,"a,""1.0",)', '(1,"a,""1.0",)', '(1,"a,""1",)'),
     long(("priced[]", "priced[]", '{"(1.0,,ok)"}', '{"(1,,ok)"}', '{"(1,,)"}')),
+    long(("tsquery", "tsquery", "a:A & b:*", "a:BC & b", "a | b")),
+    long(("prices[]", "prices[]", '{"{1.0,2}"}', '{"{1,2.0}"}', '{"{1}","{2}"}')),
     long(("mood", "mood", "sad", "sad", "ok")),
 ]
 
@@ -34,6 +36,7 @@ CASES = [
 def test_a_foreign_key_finds_equal_values(sides, case):
     parent, child, value, equal, different = case
     script = f"""CREATE TYPE mood AS ENUM ('sad', 'ok')
+        CREATE DOMAIN prices AS numeric[]
         CREATE TYPE priced AS (price numeric, name text, mood mood)
         CREATE TABLE p (id int PRIMARY KEY, k {parent} UNIQUE)
         CREATE TABLE c (k {child} UNIQUE REFERENCES p (k))

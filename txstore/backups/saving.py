@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nodes.client import Cluster
 from nodes.client.bulk.calls import Progress
-from nodes.errors import SnapshotTooOld
+from nodes.errors import SnapshotTooOld, StoreError
 from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.requests import Definition
 from txstore.backups import archive, schema
@@ -67,8 +67,13 @@ def _sequence(cluster: Cluster, ts: int, sql_name: str) -> SequenceState:
 
 def _save_table(cluster: Cluster, ts: int, part: Path, table: Definition, progress: Progress) -> TableFile:
     path = part / f"{table.id}.jsonl.gz"
-    with gzip.open(path, "wb", compresslevel=1) as file:
-        cluster.unload(table.name, tally := Tally(file), "jsonl", progress, TIMEOUT_S, ts)
+    try:
+        with gzip.open(path, "wb", compresslevel=1) as file:
+            cluster.unload(table.name, tally := Tally(file), "jsonl", progress, TIMEOUT_S, ts)
+    except SnapshotTooOld:
+        raise
+    except StoreError as error:
+        raise BackupError(f"the table {table.name} could not be read: {error}") from error
     if tally.longest >= MAX_MESSAGE_BYTES:
         raise BackupError(
             f"{table.name} has a row of {tally.longest} bytes as JSON, too many for a restore: shorten it"

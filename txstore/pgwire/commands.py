@@ -46,7 +46,7 @@ _STRING = re.compile(
 )
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
-_SETTINGS = re.compile("current_setting|pg_settings|pg_show_all_settings|pg_client_encoding", re.I)
+_SETTINGS = re.compile("current_setting|current_schema|pg_settings|pg_show_all_settings|pg_client_encoding", re.I)
 _ALTERED = re.compile(r"alter \S+ (if exists )?(only )?\S+ (\. \S+ )*(\* )?")
 _DESTRUCTIVE = re.compile(r"(drop|rename|set schema) |alter (?:column )?+\S+ (drop|type|set data type|set expression) ")
 _RESTART = re.compile(r"(?!add |owned )(?:alter (?:column )?+\S+ )?+(?:\S+ )*?(restart) ")
@@ -169,6 +169,21 @@ def _destructive_part(words: list[str], tag: str) -> str:
     return ""
 
 
+def new_defaults(command: Command) -> list[tuple[str, str]]:
+    """Returns the table and the column of each SET DEFAULT in a schema change."""
+    if command.tag not in ("ALTER TABLE", "ALTER VIEW"):
+        return []
+    words, found = Words(command._replace(tokens=tuple(tokens_of(command.sql)[2:]))), list[tuple[str, str]]()
+    words.take("if exists")
+    table = words.table()
+    while words.peek():
+        if not words.take("alter column", "alter"):
+            words.next()
+        elif (column := words.next()) and words.take("set default"):
+            found.append((table, name(column)))
+    return found
+
+
 def _long_command(text: str, tokens: Sequence[Token]) -> Command:
     """Turns long strings into parameters, whose types PostgreSQL infers in the same way. Django puts values into the
     text, and a node could not read the typed tree of a constant that has megabytes."""
@@ -258,6 +273,16 @@ class Words:
         if not (word[:1].isidentifier() and "'" not in word) and not (len(word) > 2 and word[0] == '"' == word[-1]):
             raise self.wrong()
         return name(self.next())
+
+    def table(self) -> str:
+        """Returns the name of a table as it is written."""
+        is_enclosed = self.take("only (", "only") == "only ("
+        start = self.at
+        while self.name() and self.take("."):
+            pass
+        table = self.text_since(start)
+        self.take(")" if is_enclosed else "*")
+        return table
 
     def last_name(self) -> str:
         name = self.name()

@@ -21,6 +21,7 @@ CHARACTER = "CHARACTER"
 _STRING_OR_DECIMAL = re.compile(r'("(?:[^"\\]|\\.)*+")|\.\d++', re.S)
 _INTERVAL_PART = re.compile(r"([+-]?\d+) (year|mon|day)|([+-]?)(\d+):(\d+):(\d+)\.?(\d*)")
 _FIELD = re.compile(r'[(,](?:"((?:[^"]|"")*+)"|([^,)]*+))')
+_LEXEME_OR_WEIGHTS = re.compile(r"('[^']*+')|:[*A-D]++")
 _DAYS = {"year": 360, "mon": 30, "day": 1}
 
 
@@ -61,9 +62,10 @@ _KEYS: dict[str, Callable[[Any], Value]] = {
     CHARACTER: lambda text: text.rstrip(" "),
     NUMERIC: lambda value: numerics.key(str(value)),
     "INTERVAL": _length,
+    "TSQUERY": lambda text: _LEXEME_OR_WEIGHTS.sub(r"\1", text),
     **dict.fromkeys(("JSONB", "NUMRANGE", "NUMMULTIRANGE"), _without_zeros),
 }
-_ARRAYS = [f"{each}[]" for each in (*_KEYS, *types.FLOATS)]
+_ARRAYS = tuple([f"{each}[]" for each in (*_KEYS, *types.FLOATS)])  # an array of a domain over these adds []
 # These pairs of a child's and a parent's family can be compared, besides equal ones.
 _MIXED = (
     (TEXT, CHARACTER), (CHARACTER, TEXT), (BIGINT, NUMERIC), (BIGINT, DOUBLE), (DATE, TIMESTAMP), (TIMESTAMP, DATE),
@@ -85,7 +87,7 @@ def spelled_out(type: str, field_types: Callable[[str], list[str]]) -> str:
 
 @lru_cache(maxsize=1024)
 def _converter(type: str, parent: str) -> Callable[[Any], Value] | None:
-    if parent in _ARRAYS or parent.startswith("["):
+    if parent.startswith(_ARRAYS) or parent.startswith("["):
         return partial(_array, parent[:-2]) if parent.endswith("[]") else partial(_record, json.loads(parent))
     if type in types.INTEGERS and parent in types.FLOATS:
         return types.encoder(parent)

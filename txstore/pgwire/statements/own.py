@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 
-from nodes.errors import NotSupported
+from nodes.errors import NotSupported, StoreError
 from nodes.requests import Column
 from txstore.pgwire import commands
 from txstore.pgwire import settings as names
@@ -189,8 +189,25 @@ async def _discard(session: Session, words: Words, _: Portal) -> Rows:
     return Rows(f"DISCARD {what.upper()}")
 
 
-async def _nothing(session: Session, words: Words, _: Portal) -> Rows:
-    """The store needs no maintenance."""
+async def _maintain(session: Session, words: Words, _: Portal) -> Rows:
+    """The store needs no maintenance, so this only checks the names."""
+    if words.take("("):
+        words.skip_parentheses()
+    while words.take("full", "freeze", "verbose", "analyze", "analyse"):
+        pass
+    has_more = bool(words.peek())
+    while has_more:
+        table, start = words.table(), words.at
+        if words.take("("):
+            words.skip_parentheses()
+        columns = words.text_since(start) if words.at > start else ""
+        try:
+            await session.transactions.describe(commands.split(f"SELECT {columns} FROM {table}")[0])
+        except StoreError as error:
+            error.info.detail.pop("position", None)  # it is not in the client's text
+            raise
+        has_more = bool(words.take(","))
+    words.end()
     return Rows(words.command.tag)
 
 
@@ -266,7 +283,7 @@ _COMMANDS: dict[str, Callable[[Session, Words, Portal], Awaitable[Rows]]] = {
     **dict.fromkeys(("begin", "start"), _begin),
     **dict.fromkeys(ENDS, _end),
     **dict.fromkeys(("fetch", "move"), cursors.fetch),
-    **dict.fromkeys(("analyze", "vacuum"), _nothing),
+    **dict.fromkeys(("analyze", "vacuum"), _maintain),
     **dict.fromkeys(("listen", "unlisten", "notify"), _notification),
     "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
     "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
@@ -279,12 +296,7 @@ def _tables(words: Words) -> list[str]:
     """Reads a list of tables, and returns their names as they are written."""
     tables = list[str]()
     while not tables or words.take(","):
-        words.take("only")
-        start = words.at
-        while words.name() and words.take("."):
-            pass
-        tables.append(words.text_since(start))
-        words.take("*")
+        tables.append(words.table())
     return tables
 
 

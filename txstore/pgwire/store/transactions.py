@@ -22,7 +22,7 @@ from nodes.client.aio import Cluster, Transaction
 from nodes.errors import BadRequest, Forbidden, StoreError, TooLarge
 from nodes.requests import Reply, Request, Result, Statement
 from txstore.pgwire import settings as names
-from txstore.pgwire.commands import DDL, READ, WRITE, Command, split
+from txstore.pgwire.commands import DDL, READ, WRITE, Command, new_defaults, split
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.settings import Settings
 from txstore.pgwire.statements.advisory import Locks
@@ -38,6 +38,7 @@ ROLLBACK_S = 2.0  # after that, the node's idle timeout ends the transaction
 
 _LAST = Command("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
 (_ANY_READ,) = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")
+(_HAS_DEFAULT,) = split("SELECT bool_or(atthasdef) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2")
 
 Params = Sequence[str | None]
 Warn = Callable[[str, str, str], None]
@@ -136,7 +137,7 @@ class Transactions:
         statement.is_qualified = settings.hides_public
         statement.lock_timeout_ms = settings.timeouts_ms[names.LOCK_TIMEOUT]
         statement.session = settings.identities[self._user.account.may_write]
-        if command.reads_settings:
+        if command.reads_settings or settings.hides_public:  # a view or a default may call current_schema
             is_read_only = block.is_read_only if block and self.has_begun else self._is_read_only()
             statement.session = settings.with_all(statement.session, is_read_only)
         if block is not None:
@@ -265,7 +266,7 @@ class Transactions:
         """A schema change is a transaction of its own, and would wait for the locks of the session's open one."""
         if block.has_written or block.savepoints:
             self._refuse_unasked("a schema change cannot follow a write or a savepoint in its transaction")
-        if loss := next((each.destroys for each in commands if each.destroys), ""):
+        if self._settings[names.COMMITS_BEFORE_DDL] == "off" and (loss := await self._destructive_part(commands)):
             message = f"{loss} cannot run inside a transaction block, because a rollback could not undo it"
             self._refuse_unasked(message, "Send it alone and without BEGIN")
         block.has_lost_locks |= block.open is not None
@@ -276,6 +277,16 @@ class Transactions:
         block.has_changed_schema, block.has_written = True, False
         for each in block.savepoints:
             each.number = -1
+
+    async def _destructive_part(self, commands: Sequence[Command]) -> str:
+        """A column's first default replaces nothing, and a dump sets one for each serial column."""
+        for command in commands:
+            if command.destroys:
+                return command.destroys
+            for column in new_defaults(command):
+                if await self.evaluate(_HAS_DEFAULT, column) == "t":
+                    return f"{command.tag} ... SET DEFAULT of a column that has a default"
+        return ""
 
     def _refuse_unasked(self, words: str, advice: str = "Commit first") -> None:
         if self._settings[names.COMMITS_BEFORE_DDL] == "off":
