@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
 
 FOLLOWER_BATCH = 64  # entries
+# Writing the largest row blocks the event loop for up to 0.3 s (measured), so a node's followers apply one large entry
+# at a time, with heartbeats in between.
+LARGE_ENTRY_BYTES, PAUSE_TICKS = 4 << 20, 3
 TRIED_KEPT = 64  # remembered handover requests
 
 
@@ -349,6 +352,8 @@ class Group:
             self._waiting += effects.entries
             if self._must_apply():
                 self._apply(self._take_waiting())
+            else:
+                self._is_apply_due = False  # the next tick sets it again
         for token, confirmed in effects.reads:
             then = self._confirms.pop(token, None)
             if then is not None:
@@ -356,13 +361,22 @@ class Group:
 
     def _must_apply(self) -> bool:
         """A leader applies at once because answers wait for it, and `s0` because every node reads the catalog."""
-        return self._is_apply_due or self.log.leads or self.group == "s0" or len(self._waiting) >= FOLLOWER_BATCH
+        if self.log.leads or self.group == "s0":
+            return True
+        is_due = self._is_apply_due or len(self._waiting) >= FOLLOWER_BATCH
+        return is_due and self.driver.now >= self.driver.followers_apply_at
 
     def _take_waiting(self) -> list[Entry]:
         """Returns the entries to apply now. A serving leader takes all, because its reads depend on them."""
         waiting, self._is_apply_due = self._waiting, False
-        ends = () if self.served_epoch else (at for at, entry in enumerate(waiting, 1) if is_spill(entry.data))
-        end = next(iter(ends), len(waiting))
+        end = len(waiting)
+        if not self.served_epoch:
+            ends = (
+                at for at, each in enumerate(waiting, 1) if is_spill(each.data) or len(each.data) > LARGE_ENTRY_BYTES
+            )
+            end = next(ends, end)
+            if len(waiting[end - 1].data) > LARGE_ENTRY_BYTES:
+                self.driver.followers_apply_at = self.driver.now + PAUSE_TICKS
         self._waiting = waiting[end:]
         if self._waiting:
             self.driver.world.call_soon(self._apply_more)

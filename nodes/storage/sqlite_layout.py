@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, TableDef, literal, quote
+from nodes.sql.sizes import bytes_sql
 from nodes.sql.types import FLOATS, STORED_AS_INTEGERS
 from nodes.sql.values.functions import TRUSTED
 
@@ -35,7 +36,7 @@ class Layout:
 
     __slots__ = ("archive", "clear", "constraints", "create", "create_begins", "create_ends", "create_history", "find",
                  "insert", "key_of", "prune", "remove", "replace", "restore", "stage", "stored_key_of", "table",
-                 "unarchive")  # fmt: skip
+                 "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
 
     def __init__(self, table: TableDef) -> None:
         self.table = table
@@ -55,7 +56,7 @@ class Layout:
         - `replace` takes (*row, commit_ts, old_ts), and uses the row's own key.
         - `insert` takes (*row, commit_ts), and inserts nothing if the row's history reaches past commit_ts.
         - `restore` and `unarchive` take the `_end` of the versions that they move back from the history.
-        - `prune`, and `clear` for a dropped table, take (horizon, row limit).
+        - `prune`, and `clear` for a dropped table, take (horizon, row limit), as do the queries for the rows' sizes.
         OR FAIL saves SQLite a statement journal, which is safe because a failed install is rolled back completely.
         """
         table, width = self.table, len(self.table.columns)
@@ -71,6 +72,9 @@ class Layout:
         self.prune = f"DELETE FROM {history} WHERE ({version}) IN ({ended})"
         old = f"SELECT {', '.join(keys)} FROM {current} WHERE _ts <= ? LIMIT ?"
         self.clear = f"DELETE FROM {current} WHERE ({', '.join(keys)}) IN ({old})"
+        size = bytes_sql(table.columns)
+        self.pruned_sizes = f"SELECT {size} FROM {history} WHERE _end <= ? ORDER BY _end LIMIT ?"
+        self.cleared_sizes = f"SELECT {size} FROM {current} WHERE _ts <= ? LIMIT ?"
         self.find = f"SELECT _ts FROM {current} WHERE {by_key}"
         listed = ", ".join(names)
         self.archive = (

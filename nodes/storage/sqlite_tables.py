@@ -17,6 +17,8 @@ version than the previous one. Only startup scans all tables.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import closing
+from itertools import accumulate
 from typing import NamedTuple
 
 import msgspec
@@ -51,6 +53,7 @@ CREATE INDEX engine_dropped ON engine_tables (dropped);
 CREATE TABLE engine_versions (table_id INTEGER NOT NULL, version INTEGER NOT NULL, since INTEGER NOT NULL,
     PRIMARY KEY (table_id, version)) STRICT, WITHOUT ROWID;
 """
+PRUNED_BYTES, PAUSED_CALLS = 8 << 20, 10  # after deleting this much of one table, `forget` rests for some calls
 PRUNED_AT_ONCE = 200  # limits the tables per call, because each needs its own statement on the event loop
 REMOVED_AT_ONCE = 10  # the same for dropped tables, for each of which SQLite scans its whole schema
 
@@ -75,6 +78,7 @@ class SqliteTables:
 
     def __init__(self, connection: SqliteConnection) -> None:
         self._connection = connection
+        self._paused_calls = 0
         self._tables: dict[int, _Table] = {}
         self.layouts: dict[int, Layout] = {}
         self.by_name: dict[str, Layout] = {}
@@ -274,6 +278,9 @@ class SqliteTables:
     def forget(self, horizon: int, most: int) -> bool:
         """Deletes up to `most` rows that no snapshot at or above `horizon` can see, and the tables that were dropped
         before it. Returns True if more may remain."""
+        if self._paused_calls:
+            self._paused_calls -= 1
+            return True
         due = [table for table, pruned in self._aged.items() if pruned < horizon]
         left = most
         for table in due[:PRUNED_AT_ONCE]:
@@ -295,18 +302,27 @@ class SqliteTables:
             self._set_aged(table, None)
             return 0
         layout = self._tables[table].layout
-        removed = self._run(layout.prune, (seen_at(self._connection, table, horizon), most))
+        removed = self._delete(layout.prune, layout.pruned_sizes, seen_at(self._connection, table, horizon), most)
         if removed < most:
             self._set_aged(table, horizon)
             if not list(self._connection.execute(f"SELECT 1 FROM {layout.table.physical}__history LIMIT 1")):
                 self._set_aged(table, None)
         return removed
 
+    def _delete(self, sql: str, sizes_sql: str, horizon: int, most: int) -> int:
+        """Deletes up to `most` rows and returns their number, or returns `most` if it has stopped at PRUNED_BYTES."""
+        with closing(self._connection.db.execute(sizes_sql, (horizon, most))) as sizes:
+            totals = enumerate(accumulate(size for (size,) in sizes), 1)
+            cut = next((count for count, total in totals if total >= PRUNED_BYTES), 0)
+        removed = self._run(sql, (horizon, cut or most))
+        self._paused_calls = PAUSED_CALLS if cut else 0
+        return most if cut else removed
+
     def _remove(self, table: int, horizon: int, most: int) -> int:
         """Deletes rows of a dropped table and returns their number. Removes the table once it is empty."""
         known, removed = self._tables[table], 0
         if known.is_laid_out:
-            removed = self._run(known.layout.clear, (horizon, most))
+            removed = self._delete(known.layout.clear, known.layout.cleared_sizes, horizon, most)
             if removed >= most:
                 return removed
             self._run(f"DROP TABLE {known.layout.table.physical}")

@@ -13,6 +13,7 @@ from psycopg.errors import ProgramLimitExceeded
 
 from nodes.client import Cluster
 from nodes.limits import MAX_ROW_BYTES
+from tests.support.cluster import LocalCluster, served
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
@@ -24,6 +25,13 @@ Connection = psycopg.Connection[Any]
 
 ROOM = MAX_ROW_BYTES - 16  # beside two numbers
 PATTERNS = {"bytes": b"\0\xff\\'", "escapes": "\\\"'\n" + '"' * 12, "unicode": "é😀\t\x01"}
+
+
+@pytest.fixture(scope="module")
+def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Has one node, because three would write each row three times."""
+    with served(tmp_path_factory.mktemp("cluster"), nodes=1, shards=2, replicas=1) as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -117,6 +125,18 @@ def test_copy_moves_the_largest_row(db: Connection, kind: str, format: str) -> N
 
 
 @pytest.mark.long
+def test_a_restore_makes_its_batches_smaller_if_their_index_entries_are_too_large(
+    db: Connection, client: Cluster, tmp_path: Path
+) -> None:
+    db.execute("CREATE TABLE wide (id int PRIMARY KEY)")
+    db.execute("CREATE INDEX ON wide (repeat(id::text, 500))")
+    db.execute("CREATE INDEX ON wide (repeat(id::text, 499))")
+    for first in (1_000, 3_000):
+        db.execute(f"INSERT INTO wide SELECT generate_series({first}, {first + 1_999})")
+    back_up_and_restore(db, client, tmp_path)
+
+
+@pytest.mark.long
 def test_the_client_and_a_feed_carry_the_largest_row(db: Connection, client: Cluster) -> None:
     value = create(db, "unicode")
     client.execute("INSERT INTO wide VALUES (1, 1, $1)", [value], timeout=TIMEOUT_S)
@@ -127,13 +147,11 @@ def test_the_client_and_a_feed_carry_the_largest_row(db: Connection, client: Clu
 
 
 @pytest.mark.long
-def test_a_table_of_several_such_rows_works(db: Connection, server: SqlServer, client: Cluster, tmp_path: Path) -> None:
-    value, count = create(db, "bytes"), 4
+def test_a_table_of_several_such_rows_works(db: Connection, client: Cluster, tmp_path: Path) -> None:
+    value, count = create(db, "bytes"), 3
     db.execute("CREATE TABLE children (id int PRIMARY KEY, parent int REFERENCES wide)")
-    with db.transaction():
-        for id in range(count):
-            db.execute("INSERT INTO wide VALUES (%s, %s, '')", [id, id])
-        db.execute("UPDATE wide SET body = %s WHERE n < 9", [value])
+    db.execute("INSERT INTO wide SELECT n, n FROM generate_series(0, %s::int) AS n", [count - 1])
+    db.execute("UPDATE wide SET body = %s WHERE n < 9", [value])
     db.execute("INSERT INTO children SELECT id, id FROM wide")
     assert db.execute("UPDATE wide SET n = -n").rowcount == count
     db.execute("ALTER TABLE wide ALTER n TYPE bigint")

@@ -279,6 +279,18 @@ def test_pruning_skips_a_table_whose_first_rows_were_rolled_back(engine: SqliteE
     assert not engine.forget(100)
 
 
+def test_wide_rows_are_pruned_one_at_a_time(engine: SqliteEngine) -> None:
+    commits(engine, 20, writes("INSERT INTO t2_1 (id, balance, note) VALUES (8, 0, ?1), (9, 0, ?1)", "x" * (8 << 20)))
+    commits(engine, 25, writes("DELETE FROM t2_1 WHERE id >= 8"))
+    engine.begin()
+    engine.set_marks(Marks(0, 0, 30, 30))
+    engine.commit()
+    assert engine.forget(100)
+    assert len(all_rows(engine, "t2_1__history")) == 1
+    forget(engine, 30, 100)
+    assert len(all_rows(engine, "t2_1__history")) == 0
+
+
 def test_pruning_that_was_rolled_back_is_repeated(engine: SqliteEngine) -> None:
     def fail_for_lack_of_space() -> bool:
         raise apsw.FullError("database or disk is full")

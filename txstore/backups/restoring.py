@@ -14,8 +14,9 @@ from typing import IO, cast
 from uuid import uuid4
 
 from nodes.client import Cluster
+from nodes.client.bulk.batches import BATCH_ROWS
 from nodes.client.bulk.calls import Progress
-from nodes.errors import StoreError
+from nodes.errors import StoreError, TooLarge
 from txstore.backups import archive, schema
 from txstore.backups.archive import BackupError, Manifest, TableFile, Tally
 from txstore.backups.jobs import TIMEOUT_S, Jobs
@@ -73,13 +74,17 @@ def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
 
 
 def _load(cluster: Cluster, backup: Path, table: TableFile, progress: Progress) -> None:
-    with gzip.open(backup / table.file) as file:
+    """A batch can be too large with its index entries, although its rows were accepted. Then the batches shrink."""
+    skip, rows = 0, BATCH_ROWS
+    while True:
         try:
-            cluster.load(
-                table.table, cast(IO[bytes], file), "jsonl", progress=progress, timeout=TIMEOUT_S, is_restore=True
-            )
+            with cast(IO[bytes], gzip.open(backup / table.file)) as file:
+                cluster.load(table.table, file, "jsonl", skip, rows, progress, TIMEOUT_S, is_restore=True)
+            return
         except StoreError as error:
-            raise BackupError(f"{table.table} was not loaded: {error}") from error
+            if rows == 1 or not isinstance(error, TooLarge):
+                raise BackupError(f"{table.table} was not loaded: {error}") from error
+            skip, rows = error.info.detail["committed_rows"], max(1, rows // 8)
 
 
 def _compare(cluster: Cluster, table: TableFile, progress: Progress) -> None:

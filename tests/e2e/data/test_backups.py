@@ -44,7 +44,7 @@ SCHEMA = [
     "CREATE VIEW bosses AS SELECT name, boss FROM people GROUP BY name",
     "CREATE TABLE files (id serial PRIMARY KEY, content text)",
     "INSERT INTO files (content) VALUES (repeat('a', 1000000)), (repeat('b', 1900000))",
-    "CREATE TABLE deep (value jsonb)",
+    "CREATE TABLE deep (value jsonb, padded bpchar DEFAULT 'a  ')",
     "INSERT INTO deep VALUES ((repeat('[', 2000) || repeat(']', 2000))::jsonb)",
     "CREATE TABLE nothing ()",
     "INSERT INTO nothing DEFAULT VALUES",
