@@ -83,8 +83,7 @@ class Driver:
         self.shards, self.replicas = founding.shards, founding.replicas
         self.constants = constants or Constants()
         self.rng = world.rng
-        self.now = 0
-        self.followers_apply_at = 0  # the tick until which they pause after a large entry
+        self.now = self.followers_apply_at = 0  # ticks; followers pause after a large entry
         self.world, self.journal, self.network, self.log = world, journal, network, log
         founded = place(len(founding.incarnations), founding.shards, founding.replicas)
         self.coordinators = sum(name[0] == "c" for name in founded)

@@ -332,7 +332,7 @@ class Fragment(msgspec.Struct, array_like=True):
     since: Since | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
 
 
-class Image(msgspec.Struct, array_like=True, gc=False):
+class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     """A row image describes one changed row and names the version that it replaces (docs/architecture/4-engine.md).
 
     `old_key` and `old_ts` identify that version. For an insert, `old_key` is None and the new key must be free. `row`
@@ -343,6 +343,7 @@ class Image(msgspec.Struct, array_like=True, gc=False):
     old_key: list[Any] | None
     old_ts: int
     row: list[Any] | None
+    old_bytes: int = 0  # of the old version if it is wide, because moving it to the history takes time
 
 
 class ShardRows(msgspec.Struct, array_like=True):

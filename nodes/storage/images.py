@@ -12,8 +12,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from nodes.sql.patience import length_of
 from nodes.sql.schema import Image
 from nodes.storage.sqlite_layout import Layout
+
+WIDE_BYTES = 64 << 10
 
 Row = tuple[Any, ...]
 Change = tuple[str, Row | None, Row | None]
@@ -28,7 +31,9 @@ def net_images(
     if len(changes) == 1 and not earlier:
         name, old, new = changes[0]
         return [_image(layouts[name], old, new)]
-    images: list[Image] = [Image(image.table, image.old_key, image.old_ts, image.row) for image in earlier]
+    images: list[Image] = [
+        Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes) for image in earlier
+    ]
     live: dict[tuple[str, Row], Image] = {}  # rows that this evaluation wrote, by their current key
     gone: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key
     for before in images:
@@ -55,6 +60,16 @@ def net_images(
         elif image.old_key is not None:
             gone[name, tuple(image.old_key)] = image
     return [image for image in images if image.old_key is not None or image.row is not None]
+
+
+def note_wide_versions(images: Sequence[Image], changes: Sequence[Change], layouts: Mapping[str, Layout]) -> None:
+    """Sets `old_bytes`. Only helpers need it, because the event loop evaluates no such rows."""
+    wide: dict[tuple[int, Row], int] = {}
+    for name, old, _ in changes:
+        if old is not None and (size := length_of(old)) > WIDE_BYTES:
+            wide.setdefault((layouts[name].table.id, layouts[name].stored_key_of(old)), size)
+    for image in images if wide else ():
+        image.old_bytes = image.old_bytes or wide.get((image.table, tuple(image.old_key or ())), 0)
 
 
 def _image(layout: Layout, old: Row | None, new: Row | None) -> Image:

@@ -28,12 +28,12 @@ import msgspec
 from nodes.core.digests import Digest, TablePart
 from nodes.core.engine import Evaluation
 from nodes.errors import ErrorInfo, StoreError
-from nodes.limits import MAX_ROW_BYTES
+from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.sql import sizes
 from nodes.sql.fast.expressions import last_parameter
 from nodes.sql.schema import AddColumns, Ddl, Fragment, Image, ShardRows, TableDef, as_change, literal, quote
 from nodes.storage import sqlite_catalog
-from nodes.storage.images import Change, net_images
+from nodes.storage.images import Change, net_images, note_wide_versions
 from nodes.storage.sqlite import check_counts, read_at
 from nodes.storage.sqlite_connection import open_beside, too_many_bytes
 from nodes.storage.sqlite_digest import digest_at
@@ -43,7 +43,8 @@ from nodes.storage.sqlite_layout import Layout, layout_of
 from nodes.storage.sqlite_sandbox import NOTHING
 from nodes.storage.sqlite_tables import refuse_misfits
 
-MAX_COPIED_BYTES = 8 * MAX_ROW_BYTES  # of the rows that a statement fetches
+# A write that finds more bytes of wide rows runs page by page, or all shards of a node would install them at once.
+MAX_SEARCHED_BYTES = 4 << 20
 
 
 class StoreView:
@@ -125,7 +126,9 @@ class StoreView:
             for fragment in fragments:
                 rows.append(self._run(fragment))
             by_name = {layout.table.physical: layout for layout in self._fetched.values()}
-            return Evaluation(rows, net_images(self._changes, by_name, self._fetched, earlier))
+            images = net_images(self._changes, by_name, self._fetched, earlier)
+            note_wide_versions(images, self._changes, by_name)
+            return Evaluation(rows, images)
         except apsw.NoMemError:
             return Evaluation([], [], self._describe(too_many_bytes(), fragment))
         except BROKEN as error:
@@ -202,7 +205,7 @@ class StoreView:
             del self._changes[begun_at:]
             for layout, key in taken:
                 same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(layout.table)))
-                self._fetch_where(layout.table, f" WHERE {same}", key)
+                self._fetch_where(layout.table, f" WHERE {same}", key, MAX_MESSAGE_BYTES)
 
     def _on_change(self, change: apsw.PreUpdate) -> None:
         self._changes.append((change.table_name, change.old, change.new))
@@ -242,19 +245,20 @@ class StoreView:
         condition = fragment.sql[begin:end]
         if not condition and fragment.writes and fragment.point:
             return  # an INSERT finds no rows
+        max_bytes = MAX_SEARCHED_BYTES if fragment.writes and not fragment.point else MAX_MESSAGE_BYTES
         try:
-            self._fetch_where(layout.table, condition, fragment.params)
+            self._fetch_where(layout.table, condition, fragment.params, max_bytes)
         except StoreError:
             # The condition may fail on the stored version of a row that an earlier statement changed, so skip those.
             if not self._has_seen(layout.table):
                 raise
-            self._fetch_where(layout.table, _only_unseen(layout.table, condition), fragment.params)
+            self._fetch_where(layout.table, _only_unseen(layout.table, condition), fragment.params, max_bytes)
 
-    def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any]) -> None:
+    def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any], max_bytes: int) -> None:
         keys, seen = ", ".join(_keys(table)), _seen(table)
         matching = f"(SELECT * FROM store.{table.physical}{condition}) AS {table.physical}"
         unseen = f"SELECT * FROM {matching} WHERE {_is_unseen(table)} LIMIT -1"  # so only these rows are counted
-        found = f"SELECT * FROM ({unseen}) WHERE {sizes.counting(table.columns, MAX_COPIED_BYTES)}"
+        found = f"SELECT * FROM ({unseen}) WHERE {sizes.counting(table.columns, max_bytes)}"
         self._connection.counted_bytes = 0
         values = tuple(params[: last_parameter(condition)])
         self._connection.is_trusting = True  # these rows were checked when they were written

@@ -47,6 +47,8 @@ PLANNED = {
         "Result.columns: ListType.0: Column.type_id is new",  # the same
         "Result.columns: ListType.0: Column.modifier is new",
         "PrepareTxn.ddl: Change is new",
+        # Only the leader that made an image reads this field, and older replicas ignore it.
+        *(f"{entry}.images: ListType.0: Image.old_bytes is new" for entry in ("CommitTxn", "PrepareTxn")),
         *(f"{place}{field} is new" for place in WITH_A_TABLE for field in OF_A_TABLE),
     ],
 }

@@ -5,16 +5,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import msgspec
 import pytest
 
 from nodes.constants import Constants
+from nodes.core.entry import Entry
 from nodes.core.txn import spilling
 from nodes.core.txn.watches import Watches
 from nodes.errors import StoreError
 from nodes.feed import Changes
+from nodes.replicas import group
 from nodes.requests import Reply, Request, Statement
 from nodes.sql import feed
 from nodes.storage import sqlite_feed
@@ -176,3 +179,17 @@ def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[bug])
     with pytest.raises((AssertionError, Violation)):  # the simulator also repeats each read, and may notice first
         [Run(seed, "network").check() for seed in range(40)]
+
+
+def test_the_followers_of_a_node_apply_one_large_entry_in_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    applied, apply = Counter[object](), group.Group._apply
+
+    def counting(self: group.Group, entries: list[Entry]) -> None:
+        if not self.log.leads and self.group != "s0":
+            applied[self.driver, self.driver.now] += sum(len(each.data) > 100 for each in entries)
+        apply(self, entries)
+
+    monkeypatch.setattr(group, "LARGE_ENTRY_BYTES", 100)
+    monkeypatch.setattr(group.Group, "_apply", counting)
+    Run(0, "partition").check()
+    assert max(applied.values()) == 1

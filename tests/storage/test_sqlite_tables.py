@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -277,6 +278,16 @@ def test_pruning_skips_a_table_whose_first_rows_were_rolled_back(engine: SqliteE
     engine.install([Image(5, [1], 30, [1, 101, None])], 40)
     engine.rollback()
     assert not engine.forget(100)
+
+
+def test_a_search_for_wide_rows_asks_for_pages_and_their_deletion_has_their_size(tmp_path: Path) -> None:
+    with closing(opened(SqliteEngine(tmp_path / "wide"), (1, 100))) as engine:
+        commits(engine, 20, writes("UPDATE t2_1 SET note = ?", "x" * (5 << 20)))
+        delete = msgspec.structs.replace(writes("DELETE FROM t2_1 WHERE id = 1"), condition=(16, 29))
+        with closing(StoreView(tmp_path / "wide")) as view:
+            assert "changes" in view.evaluate([delete]).error.detail
+            (image,) = view.evaluate([msgspec.structs.replace(delete, point=True)]).images
+    assert image.old_bytes == 5 << 20
 
 
 def test_wide_rows_are_pruned_one_at_a_time(engine: SqliteEngine) -> None:

@@ -184,7 +184,7 @@ def _owns(held: Mapping[Node, int], table: int) -> bool:
 
 def _weight(images: Sequence[Image]) -> int:
     """Returns how many rows the images count as."""
-    return max(len(images), len(encode(images)) // ROW_BYTES)
+    return max(len(images), max(len(encode(images)), sum([each.old_bytes for each in images])) // ROW_BYTES)
 
 
 def _by_table(images: Sequence[Image]) -> dict[int, list[Image]]:
@@ -206,7 +206,7 @@ def _in_order(engine: Engine, images: list[Image]) -> list[Image]:
         elif image.old_key is None or image.old_key == [image.row[at] for at in table.primary_key]:
             writes.append(image)
         else:
-            deletes.append(Image(image.table, image.old_key, image.old_ts, None))
+            deletes.append(Image(image.table, image.old_key, image.old_ts, None, image.old_bytes))
             writes.append(Image(image.table, None, 0, image.row))
     return deletes + writes
 
