@@ -30,6 +30,7 @@ from nodes.wire.frames import MAX_CLIENT_BYTES, FrameError, encode_frame
 from nodes.wire.protocol import AskStatus, Call, Failed, FromClient, Named, ToClient
 
 SILENCE_S = 1.0
+SILENCE_BYTES = 5 << 20  # a node may be silent for SILENCE_S longer for this much of a request, while it writes it
 QUICK_S = 0.1
 MAX_VALUES = 4 << 20  # in one request, because a node decodes each of them on its event loop
 ARE_YOU_THERE = 0  # the number of a probe; calls are numbered from 1
@@ -66,7 +67,7 @@ class Exchange:
     """Carries one question. `named` is the attempt's id, once it has arrived. `is_reusable` means that the node has
     answered every probe, so the connection can return to the pool."""
 
-    __slots__ = ("_connection", "_is_doubted", "_is_quick", "_owed", "_question", "named")
+    __slots__ = ("_connection", "_is_doubted", "_is_quick", "_owed", "_question", "_silence_s", "named")
 
     def __init__(self, connection: Connection, question: FromClient) -> None:
         self.named = ""
@@ -75,6 +76,7 @@ class Exchange:
         self._is_doubted = False
         self._is_quick = isinstance(question, Call) and question.named and question.request.read_only is not True
         self._owed = 0
+        self._silence_s = SILENCE_S
 
     @property
     def is_reusable(self) -> bool:
@@ -84,6 +86,7 @@ class Exchange:
         """Sends the question and returns an `answer` or Failed. After BadRequest or TooLarge, nothing was sent and the
         connection is intact. After NotSent or Lost, the caller must close the connection."""
         payload = _encoded(self._question)
+        self._silence_s *= 1 + len(payload) // SILENCE_BYTES
         try:
             await self._connection.send(payload, until.left() / 2)  # leaves time to try another node
         except OSError as error:
@@ -123,7 +126,7 @@ class Exchange:
     async def _receive(self, left: float) -> bytes:
         if self._is_quick:
             return await self._connection.receive(min(left, QUICK_S), LEAST_ANSWER)
-        return await self._connection.receive(min(left, SILENCE_S))
+        return await self._connection.receive(min(left, self._silence_s))
 
     async def _doubt(self, until: Deadline, gives_up: GivesUp) -> None:
         """Handles SILENCE_S without a byte: probes the node the first time, and then lets the caller give up."""
