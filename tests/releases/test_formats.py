@@ -28,7 +28,18 @@ from txstore.config.home import Home, HomeError
 OF_A_TABLE = [
     *(
         f"TableDef.{name}"
-        for name in ["kind", "word", "sql_name", "script", "needs", "detail", "key_name", "complete_at", "builder"]
+        for name in [
+            "kind",
+            "word",
+            "sql_name",
+            "script",
+            "needs",
+            "detail",
+            "key_name",
+            "complete_at",
+            "builder",
+            "origin",
+        ]
     ),
     *(
         f"TableDef.columns: VarTupleType.0: ColumnDef.{name}"

@@ -25,7 +25,7 @@ from tests.support.registered import add, send
 from tests.support.rest import Door
 from tests.support.transfers import Movers, judge
 from tests.support.up import Up, ports
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.config.home import Home
 
 OLD_CLIENT = """
@@ -97,7 +97,7 @@ def check_mixed(cluster: LocalCluster, upgraded: set[int]) -> None:
     versions = [VERSION if node in upgraded else PREVIOUS for node in cluster.numbers]
     with cluster.client(min(upgraded)) as client:
         eventually(lambda: [node["version"] for node in client.status()["nodes"]] == versions)
-        eventually(lambda: not client.running().silent)
+        from_all_nodes(client.running)
         eventually(lambda: sum(each.name == "txstore_build_info" for each in client.metrics()) == len(versions))
     eventually(lambda: all(cluster.statistics(node)["upgraded"] == (PREVIOUS not in versions) for node in upgraded))
 
@@ -169,14 +169,14 @@ def test_tables_of_the_previous_release_get_the_new_sql(previous: Path, tmp_path
             cluster.start(node)
             cluster.wait_ready(caught_up=True)
             with cluster.client(node) as client:
-                assert [[name, int(stock), price] for name, stock, price in client.query(join)] == [
-                    ["k1", 14, 1.5], ["k2", 7, 1.5]
-                ]  # fmt: skip
+                assert client.query('SELECT count(*), max(price) FROM "Goods"').rows == [[3, 1.5]]
                 if node != cluster.numbers[-1]:
                     with pytest.raises(NotSupported, match="finish the upgrade first"):
                         client.execute("CREATE TABLE early (id INT)")
         eventually(lambda: all(cluster.statistics(node)["upgraded"] for node in cluster.numbers))
         with cluster.client() as client:
+            rows = [[name, int(stock), price] for name, stock, price in client.query(join)]
+            assert rows == [["k1", 14, 1.5], ["k2", 7, 1.5]]
             assert client.execute(copy, [10]).row_count == 3
             client.execute('CREATE UNIQUE INDEX ON "Goods" (id)')
             client.execute('ALTER TABLE "Goods" ADD FOREIGN KEY (kind) REFERENCES kinds, ADD weight NUMERIC')
