@@ -15,7 +15,6 @@ from nodes.client import Cluster
 from nodes.limits import MAX_ROW_BYTES
 from tests.support.cluster import LocalCluster, served
 from tests.support.sql_server import SqlServer
-from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
 from txstore.backups.jobs import Jobs
 from txstore.backups.restoring import restore
@@ -60,10 +59,10 @@ def digests(cursor: psycopg.Cursor[Any]) -> list[str]:
     return [digest(row[-1]) for row in cursor]
 
 
-def create(db: Connection, kind: str) -> Any:
+def create(db: Connection, kind: str, size: int = ROOM) -> Any:
     """Returns the value that fills a row of the new table."""
     db.execute(f"CREATE TABLE wide (id serial PRIMARY KEY, n int, body {'bytea' if kind == 'bytes' else 'text'})")
-    return PATTERNS[kind] * (ROOM // len(as_bytes(PATTERNS[kind])))
+    return PATTERNS[kind] * (size // len(as_bytes(PATTERNS[kind])))
 
 
 def back_up_and_restore(db: Connection, client: Cluster, folder: Path) -> None:
@@ -72,11 +71,13 @@ def back_up_and_restore(db: Connection, client: Cluster, folder: Path) -> None:
     restore(client, backup, Jobs())
 
 
-@pytest.mark.parametrize("kind", ["bytes", long("escapes"), long("unicode")])
-def test_the_largest_row_is_written_restored_and_deleted(
-    db: Connection, client: Cluster, tmp_path: Path, kind: str
+@pytest.mark.parametrize(
+    ("kind", "size"), [("bytes", 3_000_000), *(pytest.param(each, ROOM, marks=pytest.mark.alone) for each in PATTERNS)]
+)
+def test_a_wide_row_is_written_restored_and_deleted(
+    db: Connection, client: Cluster, tmp_path: Path, kind: str, size: int
 ) -> None:
-    value = create(db, kind)
+    value = create(db, kind, size)
     inserted = psycopg.ClientCursor(db).execute("INSERT INTO wide VALUES (1, 1, %s) RETURNING body", [value])
     assert digests(inserted) == [digest(value)]
     back_up_and_restore(db, client, tmp_path)
@@ -84,6 +85,13 @@ def test_the_largest_row_is_written_restored_and_deleted(
     assert digests(db.execute("DELETE FROM wide WHERE n = 1 RETURNING body", binary=True)) == [digest(value)]
 
 
+def test_a_row_beyond_the_limit_is_refused(db: Connection) -> None:
+    create(db, "unicode", 0)
+    with pytest.raises(ProgramLimitExceeded, match="row is too big"):
+        db.execute("INSERT INTO wide VALUES (1, 1, repeat('x', %s))", [ROOM + 1])
+
+
+@pytest.mark.alone
 def test_no_write_makes_a_row_too_big(db: Connection) -> None:
     create(db, "unicode")
     db.execute("INSERT INTO wide VALUES (1, 1, %s)", ["x" * ROOM])
@@ -111,7 +119,7 @@ def test_long_strings_in_a_text_keep_their_values(db: Connection) -> None:
         db.execute(f"SELECT {pad}, {pad}, {pad}")
 
 
-@pytest.mark.long
+@pytest.mark.alone
 @pytest.mark.parametrize(("kind", "format"), [("bytes", "text"), ("escapes", "csv"), ("unicode", "binary")])
 def test_copy_moves_the_largest_row(db: Connection, kind: str, format: str) -> None:
     value = create(db, kind)
@@ -124,7 +132,7 @@ def test_copy_moves_the_largest_row(db: Connection, kind: str, format: str) -> N
     assert db.execute("SELECT md5(body) FROM wide ORDER BY id").fetchall() == [(digest(value),), (digest(""),)]
 
 
-@pytest.mark.long
+@pytest.mark.alone
 def test_a_restore_makes_its_batches_smaller_if_their_index_entries_are_too_large(
     db: Connection, client: Cluster, tmp_path: Path
 ) -> None:
@@ -136,7 +144,7 @@ def test_a_restore_makes_its_batches_smaller_if_their_index_entries_are_too_larg
     back_up_and_restore(db, client, tmp_path)
 
 
-@pytest.mark.long
+@pytest.mark.alone
 def test_the_client_and_a_feed_carry_the_largest_row(db: Connection, client: Cluster) -> None:
     value = create(db, "unicode")
     client.execute("INSERT INTO wide VALUES (1, 1, $1)", [value], timeout=TIMEOUT_S)
@@ -146,7 +154,7 @@ def test_the_client_and_a_feed_carry_the_largest_row(db: Connection, client: Clu
     assert [digest(each["body"]) for each in (change.before, change.after)] == [digest(value)] * 2
 
 
-@pytest.mark.long
+@pytest.mark.alone
 def test_a_table_of_several_such_rows_works(db: Connection, client: Cluster, tmp_path: Path) -> None:
     value, count = create(db, "bytes"), 3
     db.execute("CREATE TABLE children (id int PRIMARY KEY, parent int REFERENCES wide)")

@@ -169,7 +169,7 @@ def test_tables_of_the_previous_release_get_the_new_sql(previous: Path, tmp_path
             cluster.start(node)
             cluster.wait_ready(caught_up=True)
             with cluster.client(node) as client:
-                assert client.query('SELECT count(*), max(price) FROM "Goods"').rows == [[3, 1.5]]
+                assert client.query('SELECT count(*), max(price) FROM "Goods"')[0] == [3, 1.5]
                 if node != cluster.numbers[-1]:
                     with pytest.raises(NotSupported, match="finish the upgrade first"):
                         client.execute("CREATE TABLE early (id INT)")

@@ -155,6 +155,7 @@ def test_an_error_in_a_helper_reaches_the_client(table: Cluster, sql: str, sqlst
     assert caught.value.info.sqlstate == sqlstate
 
 
+@pytest.mark.alone
 def test_an_oversized_result_raises_too_large(table: Cluster) -> None:
     with pytest.raises(TooLarge):
         table.query(f"SELECT {', '.join(['repeated'] * 13)} FROM long_ones")

@@ -42,6 +42,7 @@ def test_the_combined_result_of_many_reads_is_limited(rows: Cluster) -> None:
         rows.execute_many([("SELECT s FROM large WHERE id = 1", [])] * 100)
 
 
+@pytest.mark.alone
 def test_only_each_call_of_an_interactive_transaction_is_limited(rows: Cluster) -> None:
     rows.execute("CREATE TABLE grown (part INT, id INT, s TEXT, PRIMARY KEY (part, id)) SHARD BY (part)")
     inserts = [(f"INSERT INTO grown VALUES (1, $1, {' || '.join(['$2'] * 9)})", [n, "y" * MIB]) for n in range(4)]
