@@ -101,8 +101,9 @@ def time_literals(connection: Connection, sql: str, query: Node, now_us: int, zo
 
 
 def _time(word: str, now_us: int, zone: str) -> str:
+    """A date has no hyphens, because after a time of day they would mean a zone."""
     now = str(moments.local_text(now_us, zone) if zone else moments.moment_to_text(now_us))
-    return now if word == "now" else str(date.fromisoformat(now[:10]) + timedelta(_DAYS[word]))
+    return now if word == "now" else f"{date.fromisoformat(now[:10]) + timedelta(_DAYS[word]):%Y%m%d}"
 
 
 def _strings(sql: str) -> list[Token]:

@@ -22,3 +22,4 @@ INSERT INTO letters VALUES ('a', 'a')
 INSERT INTO letters VALUES ('b', 'c') -- fails
 CREATE VIEW ring AS WITH RECURSIVE r (n) AS (SELECT 1 UNION ALL SELECT n FROM r) CYCLE n SET seen TO 'y' DEFAULT 'n' USING way SELECT n FROM r -- refused
 SELECT count(*) FROM pg_views WHERE schemaname = 'public'
+SELECT timestamp '10:30 today' - timestamp 'yesterday 09:00'
