@@ -227,7 +227,7 @@ def test_a_copy_that_waits_for_its_data_is_cancelled(connection: Connection, tab
 
 
 def test_a_result_that_waits_for_its_reader_is_cancelled(server, connection, table: str) -> None:
-    """The result is much larger than the buffers of the sockets, so the server cannot have asked for its last page."""
+    """The result is much larger than the buffers of the sockets, so the server cannot have sent its last row."""
     connection.execute(f"INSERT INTO {table} SELECT n, 0 FROM generate_series(11, 12000) AS n")
     with closing(server.connect()) as victim, closing(Raw(victim)) as raw:
         raw.socket.sendall(query(f"COPY (SELECT repeat('x', 2000) || id FROM {table}) TO STDOUT"))

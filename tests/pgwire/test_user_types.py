@@ -86,7 +86,7 @@ def test_nested_types_cannot_make_a_small_value_huge(connection: psycopg.Connect
     assert "binary" in error(b'"' * 1_000_000, MOST_DEPTH - 2)
 
 
-@pytest.mark.parametrize(("depth", "copies"), [(4, 1), (2, 30)])
+@pytest.mark.parametrize(("depth", "copies"), [(4, 1), (2, 50)])
 def test_nested_arrays_cannot_make_a_value_huge(connection: psycopg.Connection[Any], depth: int, copies: int) -> None:
     name, oid, value = "text", 25, b"\\" * 100_000
     for level in range(depth):

@@ -21,7 +21,7 @@ class Rows:
     """`columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it `is_counted`, the
     number of delivered rows belongs at its end. `next_page` reads the pages that follow the first `result`,
     and `on_page` is called after each. `size` estimates the memory that this holds, in bytes. If it `can_scroll`, it
-    keeps the rows that it has delivered, and must `load` them all first."""
+    keeps the rows that it has delivered, and must `load` them all first. `between_batches` may raise to cancel it."""
 
     def __init__(
         self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
@@ -31,6 +31,7 @@ class Rows:
         self.can_scroll = False
         self._passed, self._is_beyond = 0, False
         self.on_page: Callable[[], None] = lambda: None
+        self.between_batches: Callable[[], None] = lambda: None
         self._hold([] if result is None else result.rows)
         self._cursor, self._next_page = b"" if result is None else result.next, next_page
 
@@ -65,6 +66,8 @@ class Rows:
             self._at, left = self._at + len(batch), left - len(batch)
             self._passed += len(batch)
             yield batch
+            if left and not self.is_over:
+                self.between_batches()
         if self.is_over and not self.can_scroll:
             self._hold([])
 

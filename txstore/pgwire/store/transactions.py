@@ -91,7 +91,10 @@ class Transactions:
             fetch = partial(self._alone, block or Block(self._settings.saved(), self._is_read_only()), command)
         if (shard := self._settings[names.SHARD]) and fetching.may_read_tables(command):
             return await fetching.of_shard(command, statement, fetch, shard)
-        return await fetching.in_pages_if_large(command, statement, fetch)
+        rows = await fetching.in_pages_if_large(command, statement, fetch)
+        if command.kind == READ:  # a write may have committed already
+            rows.between_batches = self.interrupts.refuse_if_interrupted
+        return rows
 
     async def _read_catalogs(
         self, block: Block | None, command: Command, statement: Statement, described: Result
