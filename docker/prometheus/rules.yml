@@ -249,7 +249,8 @@ groups:
       severity: warning
     annotations:
       summary: 'Server down: {{ $labels.subject }}'
-      description: Users get the same error. Read the log of that server, and restart it if it hangs.
+      description: Users cannot work there. Read the log of that web server or SQL server, and restart it if it
+        hangs.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#server_answers'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreServerDown
@@ -260,7 +261,8 @@ groups:
       severity: critical
     annotations:
       summary: 'Server down: {{ $labels.subject }}'
-      description: Users get the same error. Read the log of that server, and restart it if it hangs.
+      description: Users cannot work there. Read the log of that web server or SQL server, and restart it if it
+        hangs.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#server_answers'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreLeaderChanges

@@ -24,7 +24,7 @@ class ServerAnswers(Check):
 
     name = "server_answers"
     title = "Server answers"
-    advice = "Users get the same error. Read the log of that server, and restart it if it hangs."
+    advice = "Users cannot work there. Read the log of that web server or SQL server, and restart it if it hangs."
     every_s = 10
     source = "servers"
 
