@@ -37,7 +37,7 @@ def key(key: str | UUID) -> str:
         if key:
             ids.key_of(str(key))
     except ValueError as error:
-        raise BadRequest(f"{error}; nothing was asked") from error
+        raise BadRequest(f"{error}; nothing was asked", sqlstate="22023") from error
     return str(key)
 
 

@@ -35,6 +35,7 @@ _CLASSES: dict[str, type[StoreError]] = {
 }  # fmt: skip
 # setup.sql denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
 _DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
+_SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
 _DETAILS = {
     "more": DiagnosticField.MESSAGE_DETAIL,
     "hint": DiagnosticField.MESSAGE_HINT,
@@ -182,6 +183,10 @@ def _error_of(result: Result) -> StoreError:
         return TooLarge("this statement writes too many rows at once: split it into several statements")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
         return NotSupported(f"the function {denied[1]} in this statement, or in a view that it reads; see docs/sql.md")
+    if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
+        return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
+    if message.startswith("permission denied to create temporary tables"):
+        return NotSupported("temporary objects in the schema pg_temp: use another schema, and drop them afterwards")
     if message == "must be superuser to create a base type":
         return NotSupported("a base type of your own: use a domain, an enum or a composite type")
     if sqlstate == "53100":

@@ -218,6 +218,7 @@ class _Evaluation:
         script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
         script += [setting([sequence for sequence, _ in plan.sequences], work.counters)] if plan.sequences else []
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
+        script += [filling.avoiding_indexes(self._mirror.entries, [each.table for each in plan.tables])]
         script += [filling.setting_times(plan.times)]
         return self._mirror.connection.run("; ".join(script), [data for _, data in fills])
 

@@ -24,6 +24,8 @@ from nodes.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
 
+_GEOMETRIC_INDEX = re.compile(r" USING (sp)?gist .*\b(point|box|polygon|circle)\b", re.I | re.S)
+
 
 class Found(NamedTuple):
     """Holds a row with all columns of its table. `keys` has the values of each index's keys, or None if a partial
@@ -60,6 +62,16 @@ def reset_times(connection: Connection, times: TimeSettings) -> None:
     """Undoes `setting_times`, because rows are stored under the default settings."""
     if times != DEFAULT_TIMES:
         connection.run(setting_times(TimeSettings("UTC", "ISO, MDY", "postgres")))
+
+
+def avoiding_indexes(entries: Entries, tables: Iterable[TableDef]) -> str:
+    """Returns the statements that turn off index scans if a table may have a GiST index over shapes, or else "". One
+    NaN makes such an index lose other rows, even after it was rolled back."""
+    for table in tables:
+        for index in [each for each in entries.dependents(table) if "gist (" in each.script]:
+            if _GEOMETRIC_INDEX.search(" ".join([index.script, *(each.type for each in table.columns)])):
+                return "SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off"
+    return ""
 
 
 def rules(tables: Iterable[TableDef], spared: Iterable[TableDef] = ()) -> str:

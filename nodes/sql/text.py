@@ -168,7 +168,8 @@ def _kind(tokens: list[Token], is_explained: bool) -> str:
 def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tuple[Token, str]]) -> list[str] | None:
     numbered = [token.word[1:] for token in tokens if _NUMBERED.fullmatch(token.word)]
     if wrong := [number for number in numbered if len(number) > 9 or int(number) > MAX_PARAMETERS]:
-        raise BadRequest(f"there is no parameter ${wrong[0]:.20}", sqlstate="42P02")
+        sqlstate = "42601" if float(wrong[0]) >= 2**31 else "42P02"
+        raise BadRequest(f"there is no parameter ${wrong[0]:.20}", sqlstate=sqlstate)
     if numbered or style == NUMBERED:
         return None
     numbers: dict[str, int] = {}

@@ -35,6 +35,19 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
     "tags": [ADD, "UPDATE t SET v = v", "WITH d AS (SELECT 1) DELETE FROM t WHERE id > 2", "VALUES (1)", "SELECT"],
     "a query is atomic": [f"{ADD}; SELECT 1 / 0", f"{ADD}; {ALL}; {ADD}", f"{ADD}; COMMIT; {ADD}"],
     "a chain without a block": ["COMMIT AND CHAIN", f"{ADD}; END AND CHAIN", "ABORT AND CHAIN", ALL],
+    "a chain after a failure": [
+        "BEGIN READ ONLY", "SELEC", "COMMIT AND CHAIN", "SHOW transaction_read_only", "SET TRANSACTION READ ONLY",
+        "SAVEPOINT a", "SELEC", "ABORT AND CHAIN", ADD, "ABORT AND CHAIN", ADD, "ABORT",
+    ],
+    "commands that need their own transaction": [
+        "VACUUM t; SELECT 1", "BEGIN", "ANALYZE t", "VACUUM t", "END", [parse("VACUUM t"), bind(), execute(), SYNC],
+        "BEGIN", "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)", "END",
+    ],
+    "the texts of a session": [
+        f"DECLARE c SCROLL CURSOR WITH HOLD FOR {ALL}", "SELECT statement FROM pg_cursors", f"PREPARE p AS {ALL}",
+        "SELECT statement FROM pg_prepared_statements", "DISCARD ALL",
+    ],
+    "wrong commands": ["COPY pg_tables TO STDOUT", f"DECLARE c SCROLL NO SCROLL CURSOR WITH HOLD FOR {ALL}"],
     "a late BEGIN": [f"{ADD}; BEGIN", ALL, "ROLLBACK"],
     "a failed block": ["BEGIN", ADD, "SELEC", ALL, "SET application_name = 'x'", "COMMIT"],
     "savepoints": [

@@ -166,6 +166,12 @@ def test_maintenance_checks_its_names(connection: Connection, tables: None) -> N
     assert {sql: sqlstate(connection, sql) for sql in expected} == expected
 
 
+def test_refusals_have_fitting_sqlstates(connection: Connection) -> None:
+    assert sqlstate(connection, "SET txstore.idempotency_key = 'x'") == "22023"
+    assert sqlstate(connection, "SELECT $2147483648") == "42601"
+    assert sqlstate(connection, "DECLARE c CURSOR WITH HOLD FOR SELECT 1; MOVE ALL c; FETCH PRIOR c") == "0A000"
+
+
 def test_what_would_have_no_effect_is_refused(connection: Connection, tables: None) -> None:
     refused = [
         "SET extra_float_digits = 0", "SET xmloption = document", "SET default_tablespace = fast", "SET ROLE other",

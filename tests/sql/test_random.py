@@ -45,10 +45,12 @@ def test_a_round_about_stored_values_agrees_with_postgresql(tiny, path, number):
 
 def test_unloading_keeps_the_trailing_spaces_that_loading_cannot_restore(tiny):
     tiny.ours.clear()
-    tiny.ours.execute("CREATE TABLE spaced (free BPCHAR, fixed CHAR(3))")
-    tiny.ours.execute("INSERT INTO spaced VALUES ('a ', 'a ')")
+    tiny.ours.execute("CREATE DOMAIN lower_one AS BPCHAR")
+    tiny.ours.execute("CREATE DOMAIN upper_one AS lower_one")
+    tiny.ours.execute("CREATE TABLE spaced (free BPCHAR, fixed CHAR(3), nested upper_one)")
+    tiny.ours.execute("INSERT INTO spaced VALUES ('a ', 'a ', 'a ')")
     tiny.ours.client.unload("spaced", file := io.BytesIO(), "jsonl")
-    assert json.loads(file.getvalue()) == {"free": "a ", "fixed": "a"}
+    assert json.loads(file.getvalue()) == {"free": "a ", "fixed": "a", "nested": "a "}
 
 
 def test_every_type_of_postgresql_has_samples(tiny):

@@ -143,7 +143,7 @@ def test_a_habit_from_another_tool_gets_advice(bank, sql, params, words):
         ("CREATE DOMAIN pg_advisory_lock AS int CHECK (pg_read_file('/etc/passwd')::int > 0)", "0A000"),
         ("CREATE DOMAIN setseed AS numeric CHECK (false)", "0A000"),
         ("CREATE TYPE quote_ident AS ENUM ('a')", "0A000"),
-        ("CREATE DOMAIN pg_temp.mine AS int", "42501"),
+        ("CREATE DOMAIN pg_temp.mine AS int", "0A000"),
         ("CREATE SCHEMA mine GRANT SELECT ON accounts TO PUBLIC", "0A000"),
         ("CREATE TABLE child (name text REFERENCES txstore_held)", "42501"),
         ("SELECT txstore_divert('accounts', 'elsewhere')", "42809"),

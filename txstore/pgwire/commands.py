@@ -68,6 +68,7 @@ class Command(NamedTuple):
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
     reads_settings: bool = False
     destroys: str = ""  # names the part of a schema change that removes or replaces something
+    is_concurrent: bool = False  # it creates or drops an index CONCURRENTLY
 
     @property
     def count(self) -> int:
@@ -147,7 +148,9 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
     found = Command(sql, offset + start, kind, tag, marks, own if keeps else (), reads_catalogs, returns_rows)
     if found.count > MOST_PARAMETERS:
         raise refusal("42P02", f"there is no parameter ${found.count}")
-    found = found._replace(destroys=_destructive_part(words, tag)) if kind == DDL else found
+    if kind == DDL:
+        is_concurrent = ("index", "concurrently") in pairwise(words[:4])
+        found = found._replace(destroys=_destructive_part(words, tag), is_concurrent=is_concurrent)
     return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found
 
 

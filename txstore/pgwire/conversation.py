@@ -131,6 +131,9 @@ class Conversation:
                 for rows in await session.transactions.run_together(found[at:], is_alone=True):
                     self._complete(rows, await self._send_rows(rows))
                 return
+            if len(found) > 1 and command.tag == "VACUUM":
+                session.refuse_if_failed(command)
+                raise refusal("25001", "VACUUM cannot run inside a transaction block")
             if command.marks:
                 raise refusal("42P02", f"there is no parameter {command.marks[0].word}")
             is_alone = at == len(found) - 1 and not (command.kind == WRITE and self._may_lack_characters(command))

@@ -26,6 +26,7 @@ class Prepared:
     is_described: bool = False
     columns: list[Column] | None = None
     is_from_sql: bool = False  # PREPARE has made it
+    source: str = ""  # the PREPARE or DECLARE that has made it
     made_at: int = field(default_factory=time.monotonic_ns)
 
     def infer(self, inferred: list[int]) -> None:
@@ -36,7 +37,7 @@ class Prepared:
 
     @property
     def size(self) -> int:
-        return (0 if self.command is None else self.command.size) + 40 * len(self.oids)
+        return (0 if self.command is None else self.command.size) + 40 * len(self.oids) + len(self.source)
 
 
 @dataclass

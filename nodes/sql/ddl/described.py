@@ -236,7 +236,7 @@ def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames,
         found[at] = _kept_key(described.keys[at], old, found[at])
     is_exact = _are_exact(found)
     if not is_exact and described.timing != IMMEDIATE:
-        raise NotSupported("a deferrable constraint over JSONB, INTERVAL, arrays or composite types")
+        raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
     parts = [_translated(scope, each) for each in conjuncts(condition)]
     detail = Index(
         tuple(found), tuple(columns), described.is_unique, described.nulls_are_equal, is_exact, described.timing,
@@ -272,8 +272,11 @@ def _key(key: Key, item: Typed | None, names: TypeNames) -> IndexKey:
     if type == references.CHARACTER or names.is_enum(str(key.type)):  # the cast drops the padding
         compared = references.compared(item.sql, type, type) if item and key.number else ""  # for foreign keys
         return IndexKey(f"({key.sql})::text", TEXT, compared)
-    if type.removesuffix("[]") in _HASHED or type in ("NUMERIC[]", "REAL[]", "DOUBLE PRECISION[]"):
+    element = type.rstrip("[]")  # an array of a domain over an array has several pairs
+    if element in (*_HASHED, schema.NUMERIC, *types.FLOATS):
         return _hashed(key)
+    if element == "TSQUERY":  # it has no hash function, and its equality ignores weights and prefix marks
+        return _hashed(replace(key, sql=f"translate(({key.sql})::text, ':*ABCD', '')"))
     if not types.is_built_in(type):
         return IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", BIGINT)
     return IndexKey(f"({key.sql})::text", TEXT)

@@ -62,3 +62,6 @@ TABLE pg_cursors -- refused
 CREATE VIEW listed AS SELECT sequencename, last_value FROM pg_sequences
 CREATE SEQUENCE unused
 TABLE listed
+TABLE pg_statistic -- refused
+UPDATE pg_class SET reltuples = 10 -- refused
+CREATE TABLE pg_temp.mine (a int) -- refused

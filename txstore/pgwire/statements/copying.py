@@ -26,8 +26,10 @@ MOST_NAME_CHARACTERS = 200
 
 _NO_RETURNING = "COPY of a statement without RETURNING"
 _MEANINGLESS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
+_NOT_TABLES = {"v": "view", "S": "sequence"}
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
-    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text
+    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
+    (SELECT relkind::text FROM pg_class WHERE oid = attrelid)
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
@@ -40,6 +42,7 @@ class Target(NamedTuple):
     type: str
     oid: str
     generated: str  # how it is generated, or ""
+    relkind: str  # of its relation
 
 
 async def copy(session: Session, words: Words, is_alone: bool) -> int:
@@ -67,6 +70,10 @@ async def copy(session: Session, words: Words, is_alone: bool) -> int:
     if direction == "to stdout" and is_alone and not session.transactions.has_begun:
         session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
     targets = await _targets(session.transactions, table, names)
+    if targets and (kind := _NOT_TABLES.get(targets[0].relkind)):
+        if direction == "from stdin":
+            raise refusal("42809", f'cannot copy to {kind} "{table}"')
+        raise refusal("42809", f'cannot copy from {kind} "{table}"', "Try the COPY (SELECT ...) TO variant.")
     if direction == "from stdin":
         return await _copy_in(session, table, targets, options)
     query = _parsed(f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")

@@ -21,7 +21,7 @@ STEPS, RELATIVE, ABSOLUTE = "steps", "relative", "absolute"
 
 class Declaration(NamedTuple):
     name: str
-    can_scroll: bool
+    can_scroll: bool | None
     is_held: bool
     query: Command
 
@@ -41,11 +41,14 @@ _NAMED = {
 
 
 def declaration(words: Words) -> Declaration:
-    name, can_scroll = words.name(), False
+    name, can_scroll = words.name(), None
     while not words.take("cursor"):
         if words.peek() == "binary":
             raise NotSupported("a BINARY cursor: ask for the binary format with each FETCH")
-        can_scroll |= words.expect("scroll", "no scroll", "insensitive", "asensitive") == "scroll"
+        if not words.take("insensitive", "asensitive"):
+            earlier, can_scroll = can_scroll, words.expect("scroll", "no scroll") == "scroll"
+            if earlier not in (None, can_scroll):
+                raise refusal("42P11", "cannot specify both SCROLL and NO SCROLL")
     is_held = words.take("with hold", "without hold") == "with hold"
     words.expect("for")
     if (query := words.query()).kind != READ:
@@ -59,7 +62,8 @@ async def declare(session: Session, words: Words, declaring: Portal) -> Rows:
         raise refusal("25P01", "DECLARE CURSOR can only be used in transaction blocks")
     if session.portals.get(name) is not None:
         raise refusal("42P03", f'cursor "{name}" already exists')
-    statement = Prepared(query.with_casts(await session.user_types.casts(declaring.statement.oids)), [])
+    query = query.with_casts(await session.user_types.casts(declaring.statement.oids))
+    statement = Prepared(query, [], source=words.command.sql)
     cursor = Portal(statement, declaring.params, is_held=is_held, is_alone=declaring.is_alone)
     cursor.rows = await session.execute(cursor)
     cursor.rows.can_scroll = can_scroll
@@ -131,6 +135,8 @@ def _scroll(rows: Rows, movement: Movement) -> range:
 async def _forward(rows: Rows, movement: Movement) -> Rows:
     steps = movement.number - (rows.position if movement.kind == ABSOLUTE else 0)
     if steps < 0 or (steps == 0 and rows.position):
+        if rows.can_scroll is None:
+            raise NotSupported("going back in a cursor that was declared without SCROLL: declare it with SCROLL")
         raise refusal("55000", "cursor can only scan forward", "Declare it with SCROLL option to enable backward scan.")
     if movement.kind != STEPS and steps > 1:
         await _skip(rows.part(steps - 1))

@@ -96,8 +96,11 @@ async def _end(session: Session, words: Words, _: Portal) -> Rows:
         session.transactions.warn("WARNING", "25P01", "there is no transaction in progress")
     is_committed = await session.end_block(commits)
     if chains:
-        session.transactions.enter().is_explicit = True
-        session.transactions.set_read_only(block.is_read_only)
+        chained = session.transactions.enter()
+        is_undone = block.is_failed and not block.savepoints  # the failure has undone the mode that the client chose
+        if (is_read_only := block.inherited_mode if is_undone else block.is_read_only) is not None:
+            session.transactions.set_read_only(is_read_only)
+        chained.is_explicit, chained.inherited_mode = True, chained.is_read_only
     return Rows("COMMIT" if is_committed else "ROLLBACK")
 
 
@@ -191,6 +194,8 @@ async def _discard(session: Session, words: Words, _: Portal) -> Rows:
 
 async def _maintain(session: Session, words: Words, _: Portal) -> Rows:
     """The store needs no maintenance, so this only checks the names."""
+    if words.command.tag == "VACUUM" and session.transactions.has_begun:
+        raise refusal("25001", "VACUUM cannot run inside a transaction block")
     if words.take("("):
         words.skip_parentheses()
     while words.take("full", "freeze", "verbose", "analyze", "analyse"):
@@ -240,7 +245,7 @@ async def _prepare(session: Session, words: Words, _: Portal) -> Rows:
     if session.statements.get(name) is not None:
         raise refusal("42P05", f'prepared statement "{name}" already exists')
     query = words.query().with_casts(casts)
-    statement = Prepared(query, [0] * max(query.count, len(casts)), is_from_sql=True)
+    statement = Prepared(query, [0] * max(query.count, len(casts)), is_from_sql=True, source=words.command.sql)
     await session.describe(statement)
     session.statements.put(name, statement, statement.size)
     return Rows("PREPARE")

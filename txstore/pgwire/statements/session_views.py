@@ -18,6 +18,7 @@ from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.statements.notifications import NAME_BYTES
 from txstore.pgwire.store.transactions import Params
 from txstore.pgwire.users import Kept
+from txstore.pgwire.wire import types
 
 MOST_CHARACTERS, SHOWN_CHARACTERS = 400_000, 1_000  # of all rows, and of one statement
 ROW_CHARACTERS = 100  # a row counts this much besides its statement
@@ -40,16 +41,17 @@ def filled(
 ) -> tuple[Command, Params]:
     """Returns the command and its parameters as the store must run them. Raises TooLarge."""
     listed = [each.statement for _, each in portals] + [each for _, each in statements]
-    if sum([ROW_CHARACTERS + len(_text(each)) + len(each.oids) for each in listed]) > MOST_CHARACTERS:
+    sizes = [ROW_CHARACTERS + len(_text(each)) + len(each.oids) + len(each.columns or ()) for each in listed]
+    if sum(sizes) > MOST_CHARACTERS:
         raise TooLarge("this session has too many cursors and prepared statements to list them: close some")
     cursors = [
         {**_row(name, each.statement), "is_holdable": each.is_held, "is_binary": False,
-         "is_scrollable": each.rows is not None and each.rows.can_scroll, "creation_time": _time_of(each.made_at)}
+         "is_scrollable": bool(each.rows and each.rows.can_scroll), "creation_time": _time_of(each.made_at)}
         for name, each in portals if name
     ]  # fmt: skip
     prepared = [
         {**_row(name, each), "prepare_time": _time_of(each.made_at), "parameter_types": each.oids,
-         "from_sql": each.is_from_sql}
+         "from_sql": each.is_from_sql, "result_types": each.columns and [types.oid_of(c) for c in each.columns]}
         for name, each in statements if name
     ]  # fmt: skip
     start = _WITH.format(f"${len(params) + 1}::text::json")
@@ -73,7 +75,7 @@ def _row(name: str, statement: Prepared) -> dict[str, object]:
 
 
 def _text(statement: Prepared) -> str:
-    return "" if statement.command is None else statement.command.sql[:SHOWN_CHARACTERS]
+    return "" if statement.command is None else (statement.source or statement.command.sql)[:SHOWN_CHARACTERS]
 
 
 def _time_of(monotonic_ns: int) -> datetime:

@@ -47,6 +47,7 @@ class Block:
     is_read_only: bool
     is_explicit: bool = False
     has_mode: bool = False  # the client has chosen `is_read_only`
+    inherited_mode: bool | None = None  # the `is_read_only` with which AND CHAIN has begun it
     is_failed: bool = False
     has_written: bool = False
     has_changed_schema: bool = False

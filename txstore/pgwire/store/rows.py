@@ -28,7 +28,7 @@ class Rows:
     ) -> None:
         self.columns: list[Column] | None = None if result is None else result.columns
         self.tag, self.is_counted = tag, is_counted
-        self.can_scroll = False
+        self.can_scroll: bool | None = False  # None if DECLARE has said neither SCROLL nor NO SCROLL
         self._passed, self._is_beyond = 0, False
         self.on_page: Callable[[], None] = lambda: None
         self.between_batches: Callable[[], None] = lambda: None

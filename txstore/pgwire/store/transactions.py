@@ -267,6 +267,8 @@ class Transactions:
 
     async def _prepare_for_ddl(self, block: Block, commands: Sequence[Command]) -> None:
         """A schema change is a transaction of its own, and would wait for the locks of the session's open one."""
+        if self.has_begun and (tags := [each.tag for each in commands if each.is_concurrent]):
+            self._refuse_unasked(f"{tags[0]} CONCURRENTLY cannot run inside a transaction block")
         if block.has_written or block.savepoints:
             self._refuse_unasked("a schema change cannot follow a write or a savepoint in its transaction")
         if self._settings[names.COMMITS_BEFORE_DDL] == "off" and (loss := await self._destructive_part(commands)):
