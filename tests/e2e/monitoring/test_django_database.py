@@ -132,9 +132,9 @@ def test_up_keeps_all_django_tables_in_postgresql(url, tmp_path, pool):
         assert "n1 answers" in admin.get("/admin/monitoring/standing/")
         with psycopg.connect(mine) as connection:
             checks = connection.execute("SELECT DISTINCT check_name FROM monitoring_checkresult").fetchall()
-            users = connection.execute("SELECT username FROM auth_user").fetchall()
+            users = connection.execute("SELECT username FROM auth_user ORDER BY 1").fetchall()
         assert {name for (name,) in checks} - {WATCH} == set(CHECKS)
-        assert users == [("admin",)]
+        assert users == [("admin",), ("txstore-health-check",)]
         assert not home.database_file.exists()
         refuse_bad_logs(home)
         cut_off(url, f"front_{pool}", seconds=8.0)
