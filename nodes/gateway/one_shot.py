@@ -181,6 +181,8 @@ class OneShot:
         except StoreError as error:
             if error.info.retryable or self._gateway.catalog.changed_at <= ts:
                 raise
+        if not all(each.reads_only for each in self.bounds):
+            return 0  # the caller refuses a write, whether or not its table existed then
         if self.bounds and not self._is_planned_after(ts):
             return ts if any(each.catalog >= 0 for each in self.bounds) else 0  # the catalog may change during the run
         try:

@@ -74,7 +74,7 @@ def test_the_past_is_not_written_to(local_cluster: LocalCluster, times: dict[int
     with local_cluster.client() as client:
         for statements in ([("UPDATE past SET value = 9", ())], [(ALL, ()), ("DELETE FROM past", ())]):
             with pytest.raises(BadRequest, match="as_of reads the past") as refusal:
-                client.execute_many(statements, as_of="-1s")
+                client.execute_many(statements, as_of="-9m")  # the table did not even exist
             assert refusal.value.info.sqlstate == "25006"
         assert all_have(client, 5)
 
