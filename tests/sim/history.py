@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from itertools import pairwise
 from typing import Any
 
@@ -95,8 +96,9 @@ def check_ends(truth: Truth) -> None:
             demand(ended == (True, ts), "4 atomicity", f"{txn.hex()} is committed, but {ended} on {group}")
 
 
-def check_existence(truth: Truth, operations: list[Operation]) -> None:
-    """Checks that each "table is missing" or "table already exists" was true at some time during its request."""
+def check_existence(truth: Truth, operations: list[Operation], set_up_at: int) -> None:
+    """Checks that each "table is missing" or "table already exists" was true at some time during its request, or
+    at the snapshot that it names."""
     lives = _lives(truth, operations)
     for operation in operations:
         told, (word, arguments) = operation.told, operation.steps[0]
@@ -104,8 +106,12 @@ def check_existence(truth: Truth, operations: list[Operation]) -> None:
         is_there_already = state == "42P07" or (word == "ensure" and isinstance(told, Reply) and not told.commit_ts)
         if state != "42P01" and not is_there_already:
             continue
-        begun, ended = operation.after, operation.newest
-        known = lives.get(arguments[0], [])
+        if operation.as_of and (past := re.search(r'"(\w+)" does not exist in the snapshot at (\d+)', str(told))):
+            begun = ended = int(past[2])
+            known = lives.get(past[1], [(set_up_at, FOREVER)])
+        else:
+            begun, ended = operation.after, operation.newest
+            known = lives.get(arguments[0], [])
         if is_there_already:
             holds = any(made <= ended and dropped > begun for made, dropped in known)
         else:

@@ -311,7 +311,7 @@ class Simulation:
     def check_history(self) -> None:
         dependencies.check(self.operations)
         self.check_logs()
-        history.check_existence(self.truth, self.operations)
+        history.check_existence(self.truth, self.operations, self.set_up_at)
         history.SerialRun(self.truth, self.operations, self.set_up_at).run()
         self.shop.check()
         self.check_engines()

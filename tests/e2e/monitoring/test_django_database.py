@@ -82,8 +82,9 @@ def database(url: str, name: str) -> str:
     return url.rpartition("/")[0] + f"/{name}"
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+@pytest.mark.parametrize("kind", [pytest.param("sqlite", marks=pytest.mark.alone), "postgres"])
 def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_path, kind):
+    """SQLite has no queue for its lock, so on a busy machine a writer can wait for longer than its 20 s."""
     home = new_home(tmp_path / "home")
     known = environment(home, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
     prepare(known)
