@@ -66,7 +66,7 @@ class Onlooker:
 
     def ready(self) -> Verdict:
         """Returns the verdict of `/readyz`, which is public and must not contain names, addresses or errors."""
-        text = str(self._watch.door.ask("GET", "/readyz").body)
+        text = str(self._watch.door.ask("GET", "/readyz?fresh").body)  # a query turns off the reuse of answers
         first, *lines = [line.split("\t") for line in text.splitlines()]
         assert re.search(r"n\d|\d\.\d|answer ", text) is None, text
         return Verdict(first[0], frozenset(f"{check} {state}" for state, check in lines))
