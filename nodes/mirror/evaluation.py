@@ -22,7 +22,7 @@ from nodes.mirror import filling
 from nodes.mirror.connection import Cells, Lost, Result, string
 from nodes.mirror.mirror import Mirror
 from nodes.mirror.work import process, with_mirror
-from nodes.requests import Column, TimeSettings
+from nodes.requests import Column
 from nodes.requests import Result as StatementResult
 from nodes.sql import text, types
 from nodes.sql.bound import Call
@@ -176,7 +176,7 @@ class _Evaluation:
         if not plan.skipping:
             return []
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
-        script = ["SET LOCAL enable_nestloop = off", filling.setting_times(TimeSettings("UTC", "ISO, MDY", "postgres"))]
+        script = ["SET LOCAL enable_nestloop = off", filling.setting_times(filling.STORED_TIMES)]
         script += [f"{filling.selection(plan.tables[each.table].table, [])} WHERE xmax = '0'" for each in plan.skipping]
         return self._mirror.connection.run("; ".join([*script, filling.setting_times(plan.times)]))
 

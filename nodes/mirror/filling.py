@@ -24,6 +24,7 @@ from nodes.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
 
+STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")
 _GEOMETRIC_INDEX = re.compile(r" USING (sp)?gist .*\b(point|box|polygon|circle)\b", re.I | re.S)
 
 
@@ -61,7 +62,7 @@ def setting_times(times: TimeSettings) -> str:
 def reset_times(connection: Connection, times: TimeSettings) -> None:
     """Undoes `setting_times`, because rows are stored under the default settings."""
     if times != DEFAULT_TIMES:
-        connection.run(setting_times(TimeSettings("UTC", "ISO, MDY", "postgres")))
+        connection.run(setting_times(STORED_TIMES))
 
 
 def avoiding_indexes(entries: Entries, tables: Iterable[TableDef]) -> str:

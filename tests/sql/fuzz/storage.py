@@ -16,7 +16,8 @@ CYCLE = math.ceil(len(SAMPLES) / 3)
 STEPS = 12  # for each table
 LONG_SHARE = 0.3
 METHODS = ("btree", "hash", "gin", "gist", "spgist", "brin")
-LARGE_BYTES = (1_500_000, 4_500_000, 7_500_000)  # of each half of a large row
+CLOCKS = ("now()", "current_date", "localtimestamp", "statement_timestamp()", "clock_timestamp()")
+LARGE_BYTES = (1_500_000, 3_000_000, 4_500_000, 7_500_000)  # of each half of a large row
 
 # These expressions let a method index a column of any type, if its text is immutable.
 _EXPRESSIONS = {"gin": "ARRAY[{}::text]", "gist": "point(n, length({}::text))"}
@@ -38,6 +39,7 @@ class StorageRound(Round):
             for _ in range(STEPS):
                 rng.choices((self._write_rows, self._search, self._index, self._alter), weights)[0](table, type)
             self._compare_contents(self._stored())
+        self._check_with_clock()
         if self._seed % 8 == 3:
             self._grow_row()
 
@@ -113,9 +115,17 @@ class StorageRound(Round):
         for sql in rng.choice(changes):
             self._count("change", self._apply(sql) if sql.startswith(("INSERT", "UPDATE")) else self._define(sql))
 
+    def _check_with_clock(self) -> None:
+        """A CHECK judges a row only when it is written."""
+        rng, clock = self._rng, self._rng.choice(CLOCKS)
+        self._define(f"CREATE TABLE dated (n INT UNIQUE, at DATE CHECK (coalesce(at < {clock}, false)))")
+        self._apply("INSERT INTO dated SELECT n, make_date(2000 + n, 1, 1) FROM generate_series(0, 5) AS n")
+        for write in ("UPDATE dated SET at = at + 1", "UPDATE dated SET n = n + 11", "DELETE FROM dated"):
+            self._count("write", self._apply(f"{write} WHERE n = {rng.randrange(6)} RETURNING *"))
+
     def _grow_row(self) -> None:
         half = f"repeat('x', {self._rng.choice(LARGE_BYTES)})"
-        self._define("CREATE TABLE large (k INT PRIMARY KEY, n INT UNIQUE, one TEXT, other TEXT)")
+        self._define("CREATE TABLE large (k SERIAL PRIMARY KEY, n INT UNIQUE, one TEXT, other TEXT)")
         self._apply(f"INSERT INTO large VALUES (1, 1, {half})")
         for assignment in ("other = one", "n = 2"):
             self._count("write", self._apply(f"UPDATE large SET {assignment}"))
