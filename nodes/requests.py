@@ -135,9 +135,9 @@ class Begun(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
-    """Describes a result column. `type` is an SQL type, named as in docs/sql.md. An enum, a composite type or
-    a domain, and an array of one, also have PostgreSQL's `type_id`, which is at least FIRST_TYPE_ID. `modifier` is
-    PostgreSQL's code for a length or a precision."""
+    """Describes a result column. `type` is an SQL type, named as in docs/sql.md. An enum, a composite type, a row type
+    or a domain, and an array of one, also have PostgreSQL's `type_id`. That of a user's type is at least FIRST_TYPE_ID.
+    `modifier` is PostgreSQL's code for a length or a precision."""
 
     name: str
     type: str

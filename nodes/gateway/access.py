@@ -130,4 +130,4 @@ class Steps:
 
     def _is_deferred(self, check: Check) -> bool:
         usual = self._modes.get("", check.timing == DEFERRED)
-        return check.timing != IMMEDIATE and self._modes.get(check.constraint.word, usual)
+        return check.timing != IMMEDIATE and self._modes.get(check.constraint.name, usual)

@@ -8,18 +8,19 @@ from contextlib import contextmanager, suppress
 from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
 from nodes.mirror.connection import Result, string
 from nodes.mirror.filling import setting_times
-from nodes.mirror.mirror import Mirror
+from nodes.mirror.mirror import Mirror, type_id
 from nodes.mirror.physical import refuse_physical
 from nodes.mirror.rewriting import mentions_keywords, time_literals, with_calls
 from nodes.requests import DEFAULT_TIMES, Column
 from nodes.sql import text, tree
+from nodes.sql.ddl.described import name_in_catalog
 from nodes.sql.fast.expressions import Untranslatable
 from nodes.sql.fast.statements import KINDS, RELATION, plan_fast
 from nodes.sql.gather.planner import Planner, lean, uses_index
 from nodes.sql.normalize import normalized
 from nodes.sql.plan import Gathered, Insert, Plan, Search
 from nodes.sql.prepare import Key
-from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, TABLE, TYPE, VIEW, ForeignKey, Index, TableDef
+from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, SCHEMA, TABLE, TYPE, VIEW, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.types import is_built_in
 
@@ -58,7 +59,7 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, is_qualified:
         given = given.edited(literals)
         plan, query = _describe(mirror, given.sql, is_qualified)
     plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not literals
-    table = _plan_fast(mirror, plan, query)
+    table = None if _row_types(plan, loaded) else _plan_fast(mirror, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(mirror, plan):
         plan.fast = None
     if plan.fast is None or (in_pages and not plan.changed) or _may_use_index(mirror, plan, table):
@@ -68,6 +69,12 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, is_qualified:
             raise NotSupported("EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE")
         plan.is_explained, plan.changed = True, []
     return plan
+
+
+def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
+    """Returns the tables and views whose row types the parameters or the columns have."""
+    ids = {*plan.type_ids.values(), *(each.type_id for each in plan.columns)}
+    return [each for each in loaded if each.kind in (TABLE, VIEW) and ids & {type_id(each), type_id(each) + 1}]
 
 
 def _may_be_too_large(plan: Plan) -> bool:
@@ -203,6 +210,7 @@ def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef],
         *(each for each, _ in gathered.sequences),
     ]
     used += [entry for entry in loaded if entry.kind in (TYPE, DOMAIN)] if not planner.reads_catalogs else []
+    used += _row_types(plan, loaded)
     plan.gathered, plan.entries = (
         gathered,
         list({each.name: (each.name, each.id, each.version) for each in used}.values()),
@@ -217,13 +225,23 @@ def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef],
 
 
 def _constraints(mirror: Mirror, given: text.Text) -> tuple[tuple[str, ...], bool]:
-    """Checks the names in SET CONSTRAINTS. An empty tuple stands for ALL."""
-    names = () if given.listed == ("all",) else given.listed or ()
-    for name in names:
-        details = [each.detail for each in mirror.entries.mentioned([name])]
-        timings = [each.timing for each in details if isinstance(each, Index | ForeignKey)]
+    """Returns the names of the entries that SET CONSTRAINTS means. An empty tuple stands for ALL."""
+    entries, names = mirror.entries, list[str]()
+    for schema, word in zip(given.schemas, given.listed or (), strict=True) if given.listed != ("all",) else ():
+        if schema != "public" and not entries.table(name_in_catalog(SCHEMA, "", schema)):
+            raise BadRequest(f'schema "{schema}" does not exist', sqlstate="3F000")
+        timings = {
+            each.name: each.detail.timing
+            for each in entries.mentioned([word])
+            if isinstance(each.detail, Index | ForeignKey) and _is_in_schema(entries.named[each.needs[0]], schema)
+        }
         if not timings:
-            raise BadRequest(f'constraint "{name}" does not exist', sqlstate="42704")
-        if IMMEDIATE in timings and given.sql == "deferred":
-            raise BadRequest(f'constraint "{name}" is not deferrable', sqlstate="42809")
-    return names, given.sql == "deferred"
+            raise BadRequest(f'constraint "{word}" does not exist', sqlstate="42704")
+        if IMMEDIATE in timings.values() and given.sql == "deferred":
+            raise BadRequest(f'constraint "{word}" is not deferrable', sqlstate="42809")
+        names += timings
+    return tuple(names), given.sql == "deferred"
+
+
+def _is_in_schema(table: TableDef, schema: str) -> bool:
+    return table.name == name_in_catalog(TABLE, schema, table.word or table.name)

@@ -52,7 +52,8 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         mirror.load(named := filling.named_in(mirror.entries, source, stored))
         try:
             self._fill_and_change(mirror, stored)
-            (result,) = mirror.connection.run(filling.selection(over.target, over.indexes))
+            with filling.refusing_virtual_errors([over.target]):
+                (result,) = mirror.connection.run(filling.selection(over.target, over.indexes))
             taken = counters(mirror, over.sequences) if over.sequences else []
             self._refuse_older_sequences(mirror)
             filling.refuse_unreadable(mirror.connection, over.target)
@@ -83,7 +84,7 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         for number, sql in enumerate(self.request.statements):
             run_ddl(mirror, number, sql, self.request.times)
         times = filling.setting_times(self.request.times)  # for new CHECKs, and the defaults of new columns
-        connection.run(f"{times}; CALL txstore_validate()")
+        connection.run(f"{times}; CALL txstore_validate('{older_rules}')")
         if over.names is not None:
             settings = setting(over.sequences, self.counters)
             table = over.source if over.copies else over.target

@@ -88,7 +88,7 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
 
     def run(self, evaluator: Evaluator) -> Evaluated:
         needs_lasting_ids = self.as_text and self.call.plan.reads_catalogs
-        with process.in_database_of(self.user) if needs_lasting_ids else nullcontext():
+        with process.in_database_of(self.user, self.call.session) if needs_lasting_ids else nullcontext():
             return with_mirror(evaluator, self.past, lambda mirror: _Evaluation(mirror, self).run())
 
 
@@ -250,7 +250,8 @@ class _Evaluation:
         limit = MOST_CHANGED_ROWS + max(map(len, self._rows))
         guard = f"WHERE (SELECT {sizes}) <= {MOST_CHANGED_BYTES}"
         queries = [f"{filling.selection(each.table, each.indexes)} {guard} LIMIT {limit}" for each in self._written]
-        after = connection.run("; ".join(queries))
+        with filling.refusing_virtual_errors([each.table for each in self._written]):
+            after = connection.run("; ".join(queries))
         size = 0 if any(each.ntuples for each in after) else int(connection.rows(f"SELECT {sizes}")[0][0])
         if size > MOST_CHANGED_BYTES or any(each.ntuples >= limit for each in after):
             raise _too_many_changes()

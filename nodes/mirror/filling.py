@@ -7,7 +7,8 @@ for an index that did not see it. COPY always applies these rules, so they are s
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from nodes.errors import BadRequest, NotSupported
@@ -142,6 +143,17 @@ def refuse_unreadable(connection: Connection, table: TableDef) -> None:
                 connection.run(f"SELECT count({quote(column.name)}::text::{column.type}) FROM {table.sql_name}")
             except (BadRequest, NotSupported) as error:
                 raise NotSupported(f"storing this value of the type {column.type.lower()}: store it as text") from error
+
+
+@contextmanager
+def refusing_virtual_errors(tables: list[TableDef]) -> Iterator[None]:
+    """Encloses the reading of new rows. PostgreSQL computes a virtual column only then, so it takes unreadable rows."""
+    try:
+        yield
+    except BadRequest as error:
+        if not any(column.is_generated for table in tables for column in table.columns):
+            raise
+        raise NotSupported(f"a row whose virtual column cannot be computed ({error}): correct the row") from None
 
 
 def _printed(type: str, values: list[Value]) -> list[str]:

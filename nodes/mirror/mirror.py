@@ -24,7 +24,7 @@ from nodes.sql import types
 from nodes.sql.catalog import Entries, closure
 from nodes.sql.ddl.described import name_in_catalog
 from nodes.sql.prepare import KEPT
-from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TYPE, VIEW, TableDef
+from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TYPE, VIEW, TableDef
 
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 LOADED_AT_ONCE = 100  # a transaction of PostgreSQL can lock only so many tables
@@ -70,6 +70,8 @@ class Mirror:
     ) -> None:
         self.connection = connection
         self._is_for_tools = is_for_tools
+        # These kinds get their `type_id`. Dropping one costs a new connection, as each query of a tool does.
+        self._renumbered = [TYPE, DOMAIN, TABLE, VIEW] if is_for_tools else [TYPE, DOMAIN]
         self._upkeep = upkeep
         self._is_cleaning = False
         self.entries = Entries()
@@ -88,7 +90,7 @@ class Mirror:
         """Drops what differs from `entries`, which must not change until the next call. Returns whether this mirror can
         go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows it."""
         self.entries = entries
-        stale = {name for name, held in self._held.items() if held.digest != _digest(entries.table(name))}
+        stale = {name for name, held in self._held.items() if held.digest != self._digest(entries.table(name))}
         names = sorted(self._dropped_with(stale), key=lambda name: self._held[name].kind == SEQUENCE) if stale else []
         drops = [self._held[name] for name in names if self._held[name].kind not in (INDEX, FOREIGN_KEY)]
         script = [f"DROP {held.kind} IF EXISTS {held.sql_name} CASCADE" for held in drops]
@@ -101,7 +103,7 @@ class Mirror:
             self._commit([f"DELETE FROM txstore_held WHERE name IN ({_list(names)})"])
         for name in names:
             del self._dead_rows[self._held.pop(name).sql_name]
-        return not any(each.kind in (TYPE, DOMAIN) for each in drops)
+        return not any(each.kind in self._renumbered for each in drops)
 
     def _dropped_with(self, stale: set[str]) -> set[str]:
         """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
@@ -156,13 +158,24 @@ class Mirror:
                 self._create(listed[at : at + LOADED_AT_ONCE])
 
     def _create(self, entries: list[TableDef]) -> None:
-        held = {each.name: Held(_digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
+        held = {each.name: Held(self._digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
         rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
         disarm = ["CALL txstore_disarm()"] if has_checks else []
-        scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(_script, entries))
+        scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
         self._commit([*map(self._unjudged, entries, scripts), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
         self._held |= held
+
+    def _script(self, entry: TableDef) -> str:
+        if entry.kind not in self._renumbered:
+            return entry.script
+        procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
+        return f"{entry.script}; CALL {procedure}({string(entry.sql_name)}, {type_id(entry)})"
+
+    def _digest(self, entry: TableDef | None) -> str:
+        if entry is None:
+            return "none"
+        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{self._script(entry)}".encode())
 
     def _unjudged(self, entry: TableDef, script: str) -> str:
         """A domain would judge the constant arrays and records in a script again, and might refuse them by now."""
@@ -241,12 +254,16 @@ class Mirror:
         """Returns the `type` and the `type_id` of a `Column`."""
         if int(id) in types.NATIVE:
             return types.NATIVE[int(id)], 0
-        own, base, is_array, name = self._name(_TYPE, id).split(" ", 3)
+        own, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
         name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
-        return f"{name}[]" if is_array == "t" else name, int(own) if int(own) >= FIRST_TYPE_ID else 0
+        if int(own) >= FIRST_TYPE_ID or 0 < int(relation) < FIRST_USER_ID:
+            lasting = int(own)
+        else:
+            lasting = type_id(entry) + int(is_array == "t") if (entry := self.entry_of(relation)) else 0
+        return f"{name}[]" if is_array == "t" else name, lasting
 
     def is_enum(self, id: str) -> bool:
-        return self._name("SELECT typtype FROM pg_type WHERE oid = ", id) == "e"
+        return self._name("SELECT count(*) FROM pg_type WHERE typtype = 'e' AND oid = ", id) == "1"
 
     def field_types(self, type: str) -> list[str]:
         """Returns our names of the types of a composite type's fields, or [] for another type."""
@@ -259,8 +276,8 @@ class Mirror:
         return self._names[query, id]
 
 
-_TYPE = """SELECT concat_ws(' ', t.oid, e::oid, e <> t.oid, format_type(e, NULL)) FROM pg_type AS given
-    JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
+_TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
+    format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
     WHERE given.oid = """
 
@@ -270,15 +287,9 @@ def _sees_catalogs(entry: TableDef) -> bool:
     return bool(_SEES_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
 
 
-def _script(entry: TableDef) -> str:
-    """Clients remember the ids of types, so every mirror gives a type and its array the same two."""
-    if entry.kind not in (TYPE, DOMAIN):
-        return entry.script
-    return f"{entry.script}; CALL txstore_renumber({string(entry.sql_name)}, {FIRST_TYPE_ID + 2 * entry.id})"
-
-
-def _digest(entry: TableDef | None) -> str:
-    return "none" if entry is None else xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{_script(entry)}".encode())
+def type_id(entry: TableDef) -> int:
+    """Returns the id by which clients know a type, or the row type of a table or a view. Its array has the next one."""
+    return FIRST_TYPE_ID + 2 * (entry.first_id or entry.id)
 
 
 def _list(names: list[str]) -> str:

@@ -53,7 +53,7 @@ def script_with_keywords(script: str) -> str:
     for name, opening, following in zip(tokens, tokens[1:], tokens[2:], strict=False):
         word = name.word.strip('"')
         is_call = opening.word == "(" and (following.word == ")" or following.word.isdigit())
-        if is_call and name.end == opening.start and _KEYWORDS.fullmatch(word) and not word.endswith("_user"):
+        if is_call and name.end == opening.start and _KEYWORDS.fullmatch(word):
             edits.append((Token("", name.start, following.end if following.word == ")" else name.end), word))
     return text.Text(script, text.DDL).edited(edits).sql
 

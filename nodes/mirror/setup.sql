@@ -206,7 +206,7 @@ CREATE PROCEDURE pg_catalog.txstore_try_foreign_keys(keys oid[]) LANGUAGE plpgsq
     END; END LOOP;
 END $$;
 
--- Gives a new enum, composite type or domain the object id `id`, and its array the next one. Nothing uses them yet.
+-- Gives a new type the object id `id`, and its array the next one. Nothing uses them yet.
 CREATE PROCEDURE pg_catalog.txstore_renumber(target regtype, id int8) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE types oid := 'pg_type'::regclass; here oid := (SELECT oid FROM pg_database WHERE datname = current_database());
@@ -225,10 +225,19 @@ DECLARE types oid := 'pg_type'::regclass; here oid := (SELECT oid FROM pg_databa
     UPDATE pg_class SET reltype = id WHERE oid = (SELECT typrelid FROM pg_type WHERE oid = id::oid);
 END $$;
 
--- Checks the rows against the constraints that were added as NOT VALID. txstore checks foreign keys itself.
-CREATE PROCEDURE pg_catalog.txstore_validate() LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
+-- Does the same for the row type of a new table or view, unless the tree of one of its own expressions has the old id.
+CREATE PROCEDURE pg_catalog.txstore_renumber_row(target regclass, id int8) LANGUAGE plpgsql AS $$
+DECLARE type pg_type := (SELECT t FROM pg_class AS c JOIN pg_type AS t ON t.oid = reltype WHERE c.oid = target); BEGIN
+    PERFORM FROM (SELECT conbin FROM pg_constraint WHERE conrelid = target
+        UNION ALL SELECT adbin FROM pg_attrdef WHERE adrelid = target) AS own (tree)
+        WHERE tree ~ format(' (%s|%s) ', type.oid, type.typarray);
+    IF NOT FOUND THEN CALL txstore_renumber(type.oid, id); END IF;
+END $$;
+
+-- Checks the rows against the constraints that are NOT VALID, except the `older` ones. txstore checks foreign keys itself.
+CREATE PROCEDURE pg_catalog.txstore_validate(older oid[]) LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
     FOR each IN SELECT conrelid::regclass, conname FROM pg_constraint
-        WHERE oid >= 16384 AND conrelid <> 0 AND contype IN ('c', 'n') AND NOT convalidated
+        WHERE oid >= 16384 AND conrelid <> 0 AND contype IN ('c', 'n') AND NOT convalidated AND oid <> ALL(older)
     LOOP EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', each.conrelid, each.conname); END LOOP;
 END $$;
 
@@ -388,9 +397,29 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
                 CASE attgenerated WHEN 's' THEN 'STORED' ELSE 'VIRTUAL' END)
             ELSE 'DEFAULT (' || pg_get_expr(adbin, adrelid) || ')' END,
             (SELECT format('CONSTRAINT %I NOT NULL%s', conname, CASE WHEN connoinherit THEN ' NO INHERIT' END)
-                FROM pg_constraint WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum))) ORDER BY attnum), '[]')
+                FROM pg_constraint WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum
+                    AND convalidated))) ORDER BY attnum), '[]')
     FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
     WHERE attrelid = id AND attnum > 0 AND NOT attisdropped); END $$;
+
+-- Returns the statements that set the statistics targets of a table or an index.
+CREATE FUNCTION pg_catalog.txstore_statistics(id regclass, kind text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
+    RETURN (SELECT coalesce(string_agg(format('; ALTER %s %s ALTER %s SET STATISTICS %s', upper(kind), id,
+        CASE kind WHEN 'index' THEN attnum::text ELSE quote_ident(attname) END, attstattarget), '' ORDER BY attnum), '')
+    FROM pg_attribute WHERE attrelid = id AND attstattarget >= 0); END $$;
+
+-- Returns the statements that create an enum with the same `enumsortorder`. PostgreSQL numbers the labels from 1, counts
+-- down for a new first one, and gives any other the middle of its neighbours. `depth` counts these halvings.
+CREATE FUNCTION pg_catalog.txstore_enum(id regtype) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
+    WITH labels (label, place, depth) AS (
+        SELECT enumlabel, enumsortorder, (SELECT n FROM generate_series(0, 149) AS n
+            WHERE enumsortorder * 2 ^ n = floor(enumsortorder * 2 ^ n) LIMIT 1) FROM pg_enum WHERE enumtypid = id)
+    SELECT format('CREATE TYPE %s AS ENUM (%s)%s', id,
+        (SELECT string_agg(quote_literal(label), ', ' ORDER BY place) FROM labels WHERE depth = 0 AND place > 0),
+        string_agg(format('; ALTER TYPE %s ADD VALUE %L BEFORE %L', id, label, (
+            SELECT label FROM labels WHERE place > added.place AND depth <= added.depth ORDER BY place LIMIT 1)),
+            '' ORDER BY depth, place DESC))
+    FROM labels AS added WHERE depth > 0 OR place <= 0); END $$;
 
 -- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
 CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
@@ -433,11 +462,13 @@ IF kind = 'table' THEN RETURN (
                 THEN 'the system column tableoid in a generated column'
             ELSE '' END,
         'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', conbin,
-            'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),
+            'is_validated', convalidated, 'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),
                 CASE WHEN connoinherit THEN ' NO INHERIT' END)) ORDER BY conname), '[]')
             FROM pg_constraint WHERE conrelid = id AND contype = 'c'),
-        'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || (
-            SELECT coalesce(string_agg(txstore_constraint_comment(c), '' ORDER BY conname), '')
+        'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || txstore_statistics(id, kind) || (
+            SELECT coalesce(string_agg(concat(CASE WHEN NOT convalidated
+                THEN format('; ALTER TABLE %s ADD CONSTRAINT %I %s', name, conname, pg_get_constraintdef(c.oid)) END,
+                txstore_constraint_comment(c)), '' ORDER BY conname), '')
             FROM pg_constraint AS c WHERE conrelid = id AND contype IN ('c', 'n')) || (
             SELECT coalesce(string_agg(format('; ALTER SEQUENCE %s OWNED BY %s.%I', objid::regclass, name, attname), ''
                 ORDER BY attnum), '')
@@ -457,7 +488,8 @@ ELSIF kind = 'index' THEN RETURN (
                 txstore_key_type(id, n)))::oid::int8) ORDER BY n), '[]')
             FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash')),
         'script', CASE WHEN conname IS NULL THEN pg_get_indexdef(id) ELSE format('ALTER TABLE %s ADD CONSTRAINT %I %s',
-            indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END
+            indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END || txstore_statistics(id, kind)
+            || CASE WHEN indisclustered THEN format('; ALTER TABLE %s CLUSTER ON %I', indrelid::regclass, relname) ELSE '' END
             || txstore_comment('INDEX ' || name, obj_description(id, 'pg_class')) || txstore_constraint_comment(c))
     FROM pg_index JOIN pg_class ON pg_class.oid = id JOIN pg_am ON pg_am.oid = relam
         LEFT JOIN pg_constraint AS c ON conrelid = indrelid AND conindid = id AND contype IN ('p', 'u')
@@ -467,7 +499,7 @@ ELSIF kind = 'foreign key' THEN RETURN (
         'parent_numbers', confkey, 'is_match_full', confmatchtype = 'f', 'sql_name', quote_ident(conname),
         'acts', confupdtype <> 'a' OR confdeltype <> 'a', 'timing', condeferrable::int + condeferred::int,
         'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,
-            regexp_replace(pg_get_constraintdef(id), ' NOT VALID$', '')) || txstore_constraint_comment(pg_constraint))
+            pg_get_constraintdef(id)) || txstore_constraint_comment(pg_constraint))
     FROM pg_constraint WHERE oid = id);
 ELSIF kind = 'sequence' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
@@ -495,8 +527,7 @@ ELSIF kind IN ('type', 'domain') THEN RETURN (
             AND EXISTS (SELECT FROM pg_proc WHERE proname = typname AND pronargs = 1)  -- calls would become casts
             THEN 'an enum or a domain with the name of a built-in function' ELSE '' END,
         'script', CASE typtype
-        WHEN 'e' THEN format('CREATE TYPE %s AS ENUM (%s)', id::regtype, (
-            SELECT string_agg(quote_literal(enumlabel), ', ' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = id))
+        WHEN 'e' THEN txstore_enum(id)
         WHEN 'c' THEN format('CREATE TYPE %s AS (%s)', id::regtype, (
             SELECT string_agg(each ->> 'sql', ', ') FROM json_array_elements(txstore_columns(typrelid)) AS each))
         ELSE concat_ws(' ', 'CREATE DOMAIN', id::regtype, format_type(typbasetype, typtypmod),

@@ -57,11 +57,13 @@ class _Process:
             self.on_upkeep(False)
 
     @contextmanager
-    def in_database_of(self, user: int) -> Iterator[None]:
+    def in_database_of(self, user: int, session: str) -> Iterator[None]:
         """Tools such as psql look up an object's id, and use it in their next query. Each database has other ids, so
-        all helpers take turns in the user's own one for such queries."""
+        all helpers take turns in the user's own one for such queries. pg_dump gets a second one, in which the user's
+        other sessions do not replace the objects of its snapshot. `session` is as in `Statement`."""
         self.disconnect()
-        self.database = f"catalog{user}"
+        application = msgspec.json.decode(session or "{}").get("settings", {}).get("application_name")
+        self.database = f"dump{user}" if application == "pg_dump" else f"catalog{user}"
         try:
             yield
         finally:

@@ -150,7 +150,8 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `word`.
     `script` creates it in PostgreSQL as `sql_name`, after the entries that it `needs`. An entry without a `sql_name`
     was written by version 0.2.0. Its rows are complete from the version `complete_at` on. An entry with a `builder` is
-    still being filled for a schema change, and only that change knows it.
+    still being filled for a schema change, and only that change knows it. A table gets a new `id` when it is
+    emptied or copied, and then has its `first_id` too.
     """
 
     id: int
@@ -171,6 +172,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     complete_at: int = 0
     builder: str = ""
     origin: Origin | None = None
+    first_id: int = 0
 
     @property
     def physical(self) -> str:

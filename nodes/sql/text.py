@@ -31,8 +31,8 @@ _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"]
 
 class Text(NamedTuple):
     """`sql` is for PostgreSQL. `names` lists the `:name` parameters by first use, and is None for positional ones.
-    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo the changes of length,
-    for each round of edits."""
+    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS, which are in `schemas`. `shifts` undo
+    the changes of length, for each round of edits."""
 
     sql: str
     kind: str
@@ -40,6 +40,7 @@ class Text(NamedTuple):
     listed: tuple[str, ...] | None = None
     is_explained: bool = False
     shifts: tuple[list[tuple[int, int]], ...] = ()
+    schemas: tuple[str, ...] = ()
 
     def position(self, position: int) -> int:
         """Converts a position in `sql` to the one in the client's text."""
@@ -74,7 +75,7 @@ def read(sql: str, style: int) -> Text:
         edits.append((tokens.pop(1), ""))
     kind, listed, names = _kind(tokens, bool(skipped)), None, None
     if kind == CONSTRAINTS:
-        return Text(tokens[-1].word, kind, listed=_name_list(_without_schemas(tokens[2:-1])))
+        return _set_constraints(tokens[2:-1], tokens[-1].word)
     if kind == DDL:
         listed = _remove_own_clauses(tokens, edits)
     else:
@@ -206,10 +207,11 @@ def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> 
     return None
 
 
-def _without_schemas(tokens: list[Token]) -> list[Token]:
-    """SET CONSTRAINTS finds its names in all schemas."""
+def _set_constraints(tokens: list[Token], mode: str) -> Text:
     dots = {at for at, token in enumerate(tokens) if token.word == "." and at}
-    return [token for at, token in enumerate(tokens) if at not in dots and at + 1 not in dots]
+    kept = [at for at in range(len(tokens)) if at not in dots and at + 1 not in dots]
+    schemas = [name(tokens[at - 2].word) if at - 1 in dots else "public" for at in kept[::2]]
+    return Text(mode, CONSTRAINTS, listed=_name_list([tokens[at] for at in kept]), schemas=tuple(schemas))
 
 
 def _name_list(tokens: list[Token]) -> tuple[str, ...]:

@@ -48,6 +48,7 @@ def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection
         "DISTINCT catalog_name::text FROM information_schema.schemata": "txstore",
         "usename FROM pg_user WHERE usename = current_user": "reader",
         "has_table_privilege(user, 'seen', 'select') AND NOT has_table_privilege('seen', 'insert')": True,
+        "count(*) FROM pg_tables WHERE tableowner = current_user": 0,
         "n_live_tup FROM pg_stat_user_tables WHERE relname = 'seen'": None,
     }
     server.add_users()

@@ -39,6 +39,7 @@ OF_A_TABLE = [
             "complete_at",
             "builder",
             "origin",
+            "first_id",
         ]
     ),
     *(

@@ -114,6 +114,7 @@ class Comparison:
         table = replace(shape.table, shard_by=shard_by, key_name=primary.word if primary and key else "")
         if old is not None:
             table = replace(table, checks=(*table.checks, *self._older_checks(id, old, is_moved)))
+            table = replace(table, first_id=old.first_id or (old.id if is_moved else 0))
             if not is_moved:
                 table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
             elif self.truncates:

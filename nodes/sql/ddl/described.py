@@ -52,10 +52,13 @@ class Column(msgspec.Struct):
 
 
 class Check(msgspec.Struct):
+    """CREATE TABLE ignores NOT VALID, so the table's `script` adds a CHECK unless it `is_validated`."""
+
     id: int
     name: str
     sql: str
     tree: str
+    is_validated: bool
 
 
 class Key(msgspec.Struct):
@@ -154,7 +157,8 @@ def table(described: Described, key: list[int], earlier: Shape | None, names: Ty
     if len(columns) > MOST_COLUMNS:
         raise BadRequest(f"tables can have at most {MOST_COLUMNS} columns", sqlstate="54011")
     primary_key = tuple([places[number] for number in key]) or (0,)
-    parts = ", ".join([*(each.sql for each in described.columns), *(each.sql for each in described.checks)])
+    validated = [each.sql for each in described.checks if each.is_validated]
+    parts = ", ".join([*(each.sql for each in described.columns), *validated])
     script = (
         f"CREATE TABLE {described.sql_name} ({parts}){described.script}{''.join(c.comment for c in described.columns)}"
     )

@@ -21,13 +21,14 @@ from tests.sql.suites.sessions import ABOUT_PLANS, DIFFERENT, EQUAL, FAILING, RE
 
 FOLLOWS, LEFT_OUT = "follows from an earlier refusal", "not sent (plans, psql's variables)"
 DDL_STAYS = "differs: ROLLBACK does not undo DDL"
-ROW_AS_TEXT = "differs: the row type of a table is described as text"
 
 _TEMPORARY = re.compile(r"^(create\s+(?:or\s+replace\s+)?)temp(?:orary)?\s+(?!.*\bon commit\b)", re.I | re.S)
 _FROM_QUERY = re.compile(r"create\s+table\s+([\w.]+)\s*(?:\([\w\s,]*\))?\s*\bas\b(?!.*with no data)(.*)", re.I | re.S)
 _DDL = re.compile(r"(create|alter|drop|truncate|comment)\b(?!.*concurrently)", re.I | re.S)
 _WRITE = re.compile(r"(insert|update|delete|merge|copy|with|set(?! (local|transaction)))\b", re.I)
 _SETUP = re.compile(r"(?:create table|create type|insert into|copy) (\w+)", re.I)
+# A few queries take minutes without an index on tenk1. Only they get it, because each gathered statement has to fill it.
+_INDEXED = {"(select i.unique2 from tenk1 i where": "unique1", "t2.thousand = t1.tenthous OR": "thousand"}
 _COLUMNS = """SELECT string_agg(format('%I %s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
     FROM pg_attribute WHERE attrelid = '{}'::regclass AND attnum > 0"""
 
@@ -94,8 +95,12 @@ class Comparison:
         if ABOUT_PLANS.match(sql) or re.search(r"[\s(=]:['\"]?[a-z_]{2,}\w*['\"]?($|[\s,):])", sql):
             yield Outcome(LEFT_OUT, sql)
             return
+        if column := next((column for part, column in _INDEXED.items() if part in sql), ""):
+            self._compare(f"CREATE INDEX for_one_query ON tenk1 ({column})", "")
         for each in self._without_create_as(sql):
             yield self._compare(each, statement.data)
+        if column:
+            self._compare("DROP INDEX for_one_query", "")
 
     def _without_create_as(self, sql: str) -> list[str]:
         if not (found := _FROM_QUERY.match(sql)) or not self._twin.is_idle:
@@ -114,8 +119,6 @@ class Comparison:
         if ours.is_refusal:
             return Outcome(EQUAL if ours == original else REFUSED, sql, ours.message)
         if not ours.equals(twin, _is_ordered(sql)):
-            if ours.with_own_types_as_text().equals(twin.with_own_types_as_text(), _is_ordered(sql)):
-                return Outcome(ROW_AS_TEXT, sql, str(ours.columns))
             order = "the same rows in another order\n" * ours.equals(twin)
             return Outcome(DIFFERENT, sql, f"{order}PostgreSQL: {twin}\nstore:      {ours}")
         return Outcome(EQUAL if ours.equals(original) else FOLLOWS, sql)

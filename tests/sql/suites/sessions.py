@@ -13,7 +13,7 @@ from nodes.client import Cluster
 from tests.support.cluster import drop_everything
 
 EQUAL, REFUSED, DIFFERENT = "equal", "refused", "DIFFERENT"
-FIRST_OWN_TYPE, TEXT = 16384, 25
+FIRST_OWN_TYPE = 16384
 FAILING = "SELECT 1 / 0"
 # These statements show or choose a plan. The store has other plans, so nobody gets them.
 ABOUT_PLANS = re.compile(
@@ -39,9 +39,6 @@ class Reply(NamedTuple):
     def is_refusal(self) -> bool:
         """docs/connecting.md lists the schema changes that a transaction refuses with 25001."""
         return self.error in ("0A000", "25001")
-
-    def with_own_types_as_text(self) -> Reply:
-        return self._replace(columns=[(name, type or TEXT) for name, type in self.columns])
 
     def equals(self, other: Reply, is_ordered: bool = False) -> bool:
         arrange = list if is_ordered else sorted

@@ -1,6 +1,6 @@
 """Notices that the object ids have changed during a snapshot (docs/architecture/15-postgresql-protocol.md).
 
-All sessions of a user read the catalogs in one mirror. If they need different definitions of a table, the mirror
+Several sessions of a user read the catalogs in one mirror. If they need different definitions of a table, the mirror
 creates it again under a new id. A tool such as pg_dump would then silently find nothing under the old one.
 """
 
@@ -13,9 +13,13 @@ from nodes.errors import StoreError
 from nodes.requests import Column, Statement
 from txstore.pgwire.errors import refusal
 
-CHECKSUM = Statement("SELECT sum(oid::bigint) FROM pg_class WHERE relname !~ '^(txstore|pg)_'", as_text=True)
-
+_CHECKSUM = "SELECT sum(oid::bigint) FROM pg_class WHERE relname !~ '^(txstore|pg)_'"
 _ID = re.compile(r"\b[0-9]{5,10}\b")  # the ids of users' objects begin at 16384
+
+
+def checksum(statement: Statement) -> Statement:
+    """Returns the query for the checksum of the ids in the statement's mirror."""
+    return Statement(_CHECKSUM, as_text=True, session=statement.session)
 
 
 def are_used(statement: Statement, columns: Sequence[Column]) -> bool:

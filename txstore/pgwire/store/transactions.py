@@ -103,8 +103,8 @@ class Transactions:
             await self.snapshot()
         if block is None or not block.snapshot or not object_ids.are_used(statement, described.columns):
             return (await self._one_shot(self._reading([statement]), [command], in_order=True)).results[0]
-        before = [] if block.object_ids else [object_ids.CHECKSUM]
-        request = self._reading([*before, statement, object_ids.CHECKSUM])
+        before = [] if block.object_ids else [object_ids.checksum(statement)]
+        request = self._reading([*before, statement, object_ids.checksum(statement)])
         results = (await self._one_shot(request, [command], in_order=True)).results
         block.object_ids = block.object_ids or results[0].rows[0][0]
         if results[-1].rows[0][0] != block.object_ids:

@@ -1,6 +1,7 @@
 """Looks up the enums, composite types and domains behind the ids that a session's messages have.
 
 An id never gets another definition, except for more labels of an enum. So a session asks only once for each.
+Only the row type of a table or a view may change, so each statement asks for it again.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ MOST_PARTS = 2_000  # each statement builds their converters on the event loop
 (_DEFINITIONS,) = split("""SELECT coalesce(json_object_agg(oid, json_build_array(format_type(oid, NULL),
     CASE WHEN typelem <> 0 THEN 'a' ELSE typtype END,
     ARRAY(SELECT atttypid::int8 FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 ORDER BY attnum)
-        || array_remove(ARRAY[typelem::int8, typbasetype::int8], 0))), '{}')
-FROM pg_type WHERE oid = ANY ($1::text::oid[])""")
+        || array_remove(ARRAY[typelem::int8, typbasetype::int8], 0),
+    EXISTS (SELECT FROM pg_class WHERE reltype IN (t.oid, typelem) AND relkind <> 'c'))), '{}')
+FROM pg_type AS t WHERE oid = ANY ($1::text::oid[])""")
 
 
 class UserTypes:
@@ -54,7 +56,7 @@ class UserTypes:
 
     async def _definitions(self, oids: Iterable[int]) -> dict[int, UserType]:
         wanted = {oid for oid in oids if oid >= FIRST_TYPE_ID}
-        if missing := [str(oid) for oid in wanted if self._known.get(str(oid)) is None]:
+        if missing := [str(oid) for oid in wanted if (kept := self._known.get(str(oid))) is None or kept.may_change]:
             answer = await self._transactions.evaluate(_DEFINITIONS, [f"{{{','.join(missing)}}}"])
             for key, each in msgspec.json.decode(answer or "", type=dict[str, UserType]).items():
                 self._known.put(key, each, len(each.sql) + 40 * len(each.parts))

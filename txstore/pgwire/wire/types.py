@@ -1,6 +1,6 @@
 """Maps the store's names of types to PostgreSQL's object ids, which psycopg lists.
 
-The nodes tell the ids of users' own types. The row type of a table has none that lasts, so clients see it as TEXT.
+The nodes tell the ids of users' own types, and of row types.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ ELEMENTS = {each.array_oid: each.oid for each in known if each.array_oid}
 NAMES = {each.oid: each.name.strip('"') for each in known}
 
 _ALIASES = {"int": "int4"}
+_UNLISTED = {"VOID": VOID, "ANYARRAY": 2277}
 
 
 class UserType(NamedTuple):
@@ -31,6 +32,7 @@ class UserType(NamedTuple):
     sql: str
     kind: str
     parts: list[int]
+    may_change: bool
 
 
 def oid_of(column: Column) -> int:
@@ -49,7 +51,7 @@ def _named(type: str) -> int:
     found = known.get(_ALIASES.get(name, name)) if type.isupper() else None  # only built-in types are in upper case
     if type.endswith("[]"):
         return TEXTS if found is None else found.array_oid
-    return VOID if type == "VOID" else TEXT if found is None else found.oid
+    return _UNLISTED.get(type, TEXT) if found is None else found.oid
 
 
 def cast_to(oid: int) -> str:
