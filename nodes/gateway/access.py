@@ -113,7 +113,7 @@ class Steps:
 
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[Check]:
         """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""
-        self._modes = {**self._modes, **dict.fromkeys(names, defers)} if names else {"": defers}
+        self._modes = {**self._modes, **dict.fromkeys(names, defers)} if "" not in names else {"": defers}
         due = [check for check in self.deferred if not self._is_deferred(check)]
         self.deferred = [check for check in self.deferred if self._is_deferred(check)]
         return due

@@ -13,14 +13,13 @@ from nodes.mirror.physical import refuse_physical
 from nodes.mirror.rewriting import mentions_keywords, time_literals, with_calls
 from nodes.requests import DEFAULT_TIMES, Column
 from nodes.sql import text, tree
-from nodes.sql.ddl.described import name_in_catalog
 from nodes.sql.fast.expressions import Untranslatable
 from nodes.sql.fast.statements import KINDS, RELATION, plan_fast
 from nodes.sql.gather.planner import Planner, lean, uses_index
 from nodes.sql.normalize import normalized
 from nodes.sql.plan import Gathered, Insert, Plan, Search
 from nodes.sql.prepare import Key
-from nodes.sql.schema import CATALOG_TABLE, DOMAIN, IMMEDIATE, SCHEMA, TABLE, TYPE, VIEW, ForeignKey, Index, TableDef
+from nodes.sql.schema import CATALOG_TABLE, DOMAIN, TABLE, TYPE, VIEW, ForeignKey, Index, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.types import is_built_in
 
@@ -47,7 +46,7 @@ def analyse(mirror: Mirror, key: Key, now_us: int = 0) -> Plan:
 def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, is_qualified: bool, now_us: int) -> Plan:
     given = text.read(sql, style)
     if given.kind != text.QUERY:
-        listed = _constraints(mirror, given) if given.kind == text.CONSTRAINTS else None
+        listed = _constraints(mirror, given, is_qualified) if given.kind == text.CONSTRAINTS else None
         return Plan(given.kind, normalized(sql), constraints=listed, is_reusable=listed is None)
     given = with_calls(mirror.connection, given)
     with positioned(given):
@@ -224,24 +223,22 @@ def _plan_gathered(mirror: Mirror, plan: Plan, sql: str, loaded: list[TableDef],
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
 
 
-def _constraints(mirror: Mirror, given: text.Text) -> tuple[tuple[str, ...], bool]:
-    """Returns the names of the entries that SET CONSTRAINTS means. An empty tuple stands for ALL."""
-    entries, names = mirror.entries, list[str]()
-    for schema, word in zip(given.schemas, given.listed or (), strict=True) if given.listed != ("all",) else ():
-        if schema != "public" and not entries.table(name_in_catalog(SCHEMA, "", schema)):
-            raise BadRequest(f'schema "{schema}" does not exist', sqlstate="3F000")
-        timings = {
-            each.name: each.detail.timing
-            for each in entries.mentioned([word])
-            if isinstance(each.detail, Index | ForeignKey) and _is_in_schema(entries.named[each.needs[0]], schema)
-        }
-        if not timings:
-            raise BadRequest(f'constraint "{word}" does not exist', sqlstate="42704")
-        if IMMEDIATE in timings.values() and given.sql == "deferred":
-            raise BadRequest(f'constraint "{word}" is not deferrable', sqlstate="42809")
-        names += timings
-    return tuple(names), given.sql == "deferred"
-
-
-def _is_in_schema(table: TableDef, schema: str) -> bool:
-    return table.name == name_in_catalog(TABLE, schema, table.word or table.name)
+def _constraints(mirror: Mirror, given: text.Text, is_qualified: bool) -> tuple[tuple[str, ...], bool]:
+    """Has PostgreSQL check SET CONSTRAINTS. Returns the names of its entries, or "" for ALL, and whether it defers."""
+    entries, words, defers = mirror.entries, text.mentioned(given.sql), given.sql.lower().endswith("deferred")
+    if given.listed == ("",):
+        return ("",), defers
+    checked = [each for each in entries.named.values() if any(check.name in words for check in each.checks)]
+    mirror.load(mirror.wanted(words | {each.word or each.name for each in checked if not each.builder}))
+    mirror.connection.send("BEGIN; SET LOCAL search_path = ''" if is_qualified else "BEGIN")
+    try:
+        mirror.connection.run(given.sql)
+    finally:
+        mirror.roll_back({})
+    names = []
+    for entry in entries.mentioned(words):
+        if isinstance(entry.detail, Index | ForeignKey):
+            table = entries.named[entry.needs[0]]
+            if table.name.removesuffix(table.word or table.name) + entry.word in (given.listed or ()):
+                names.append(entry.name)
+    return tuple(names), defers

@@ -7,7 +7,7 @@ EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED.
 from __future__ import annotations
 
 import re
-from itertools import accumulate
+from itertools import accumulate, groupby
 from typing import NamedTuple
 
 from nodes.errors import BadRequest, NotSupported, TooLarge
@@ -31,7 +31,7 @@ _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"]
 
 class Text(NamedTuple):
     """`sql` is for PostgreSQL. `names` lists the `:name` parameters by first use, and is None for positional ones.
-    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS, which are in `schemas`. `shifts` undo
+    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo
     the changes of length, for each round of edits."""
 
     sql: str
@@ -40,7 +40,6 @@ class Text(NamedTuple):
     listed: tuple[str, ...] | None = None
     is_explained: bool = False
     shifts: tuple[list[tuple[int, int]], ...] = ()
-    schemas: tuple[str, ...] = ()
 
     def position(self, position: int) -> int:
         """Converts a position in `sql` to the one in the client's text."""
@@ -75,7 +74,7 @@ def read(sql: str, style: int) -> Text:
         edits.append((tokens.pop(1), ""))
     kind, listed, names = _kind(tokens, bool(skipped)), None, None
     if kind == CONSTRAINTS:
-        return _set_constraints(tokens[2:-1], tokens[-1].word)
+        return Text(sql[: tokens[-1].end], kind, listed=_constraint_names(tokens[2:-1]))
     if kind == DDL:
         listed = _remove_own_clauses(tokens, edits)
     else:
@@ -197,6 +196,10 @@ def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> 
         raise NotSupported("statements within CREATE SCHEMA: send them as a list")
     if words[:2] == ["create", "schema"] and words[-3:-1] in (["schema", "authorization"], ["exists", "authorization"]):
         raise NotSupported("CREATE SCHEMA AUTHORIZATION: name the schema")
+    if words[:3] == ["drop", "index", "concurrently"]:
+        cascades = words[-1] == "cascade" and words[-2] not in ("concurrently", "exists", ".")
+        if cascades or "," in words:
+            raise NotSupported("DROP INDEX CONCURRENTLY with CASCADE, or of several indexes")
     edits += [(tokens[at], "") for at in (2, 3) if words[at - 1 : at + 1] == ["index", "concurrently"]]
     for at in range(len(words) if words[:2] == ["create", "table"] else 0):
         if words[at : at + 3] == [")", "shard", "by"]:
@@ -207,11 +210,13 @@ def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> 
     return None
 
 
-def _set_constraints(tokens: list[Token], mode: str) -> Text:
-    dots = {at for at, token in enumerate(tokens) if token.word == "." and at}
-    kept = [at for at in range(len(tokens)) if at not in dots and at + 1 not in dots]
-    schemas = [name(tokens[at - 2].word) if at - 1 in dots else "public" for at in kept[::2]]
-    return Text(mode, CONSTRAINTS, listed=_name_list([tokens[at] for at in kept]), schemas=tuple(schemas))
+def _constraint_names(tokens: list[Token]) -> tuple[str, ...]:
+    """Returns each name with its schema in front, unless that is `public`. ALL has the empty name."""
+    words = [token.word for token in tokens]
+    if "&" in words:
+        raise NotSupported("a name with Unicode escapes in SET CONSTRAINTS")
+    paths = [[name(word) for word in path if word != "."] for is_name, path in groupby(words, ",".__ne__) if is_name]
+    return ("",) if words == ["all"] else tuple([".".join(path[-2:]).removeprefix("public.") for path in paths])
 
 
 def _name_list(tokens: list[Token]) -> tuple[str, ...]:
