@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -121,6 +122,29 @@ def test_a_session_that_works_is_not_idle(connection: Connection) -> None:
         assert raw.answers()[-1] == "Z b'I'"
 
 
+def test_the_statement_timeout_ends_a_copy_that_waits_for_data(holder, connection: Connection) -> None:
+    connection.execute("SET statement_timeout = 500")
+    with closing(Raw(connection)) as raw:
+        assert raw.ask(query("COPY kids FROM STDIN"), DATA[0][:7])[-2:] == ["E 57014", "Z b'I'"]
+        assert raw.ask(DATA[0][7:], DATA[1], query("")) == ["I", "Z b'I'"]
+
+
+# -- cursors
+
+
+@pytest.mark.parametrize("write", ["DELETE FROM t", "UPDATE t SET n = 5"])
+def test_a_locking_cursor_returns_no_outdated_row(holder, write: str) -> None:
+    locking = "TABLE t ORDER BY id FOR UPDATE"
+    holder.execute(f"DECLARE a CURSOR FOR {locking}; DECLARE b CURSOR FOR {locking}; DECLARE plain CURSOR FOR TABLE t")
+    holder.execute(f"FETCH a; {write} WHERE id = 1; SAVEPOINT s")
+    assert holder.execute("FETCH a").fetchall() == [(2, 0)]
+    assert sorted(holder.execute("FETCH ALL plain")) == [(1, 1), (2, 0)]
+    assert sqlstate(holder, "FETCH b") == "0A000"
+    holder.execute("ROLLBACK TO s")
+    with closing(Raw(holder)) as raw:
+        assert raw.ask(execute("b"), SYNC)[0] == "E 0A000"
+
+
 # -- schema changes in transactions
 
 DESTRUCTIVE = [
@@ -166,6 +190,17 @@ def test_maintenance_checks_its_names(connection: Connection, tables: None) -> N
     assert {sql: sqlstate(connection, sql) for sql in expected} == expected
 
 
+def test_hints_are_checked(connection: Connection, tables: None) -> None:
+    expected = {
+        "COPY t TO STDOUT (FREEZE)": "22023", "COPY t FROM STDIN (FREEZE maybe)": "42601",
+        "COPY t FROM STDIN FREEZE": "55000", "DROP INDEX CONCURRENTLY a, b": "0A000",
+        "DROP INDEX CONCURRENTLY a CASCADE": "0A000", "DROP INDEX CONCURRENTLY IF EXISTS cascade": None,
+    }  # fmt: skip
+    assert {sql: sqlstate(connection, sql) for sql in expected} == expected
+    with closing(Raw(connection)) as raw:
+        assert "G" in raw.ask(query("CREATE TABLE frozen (a int); COPY frozen FROM STDIN FREEZE"), framed(b"c"))
+
+
 def test_refusals_have_fitting_sqlstates(connection: Connection) -> None:
     assert sqlstate(connection, "SET txstore.idempotency_key = 'x'") == "22023"
     assert sqlstate(connection, "SELECT $2147483648") == "42601"
@@ -206,7 +241,14 @@ def test_comments_on_constraints_and_fields_are_kept(connection: Connection) -> 
 ADD = "INSERT INTO kids VALUES (1, 1) RETURNING id"
 ADD_LATER = "INSERT INTO kids VALUES (1, NULL, 1) RETURNING repeat('x', 100000)"  # it loses during its commit
 DATA = [framed(b"d", b"1\t\\N\t1\n"), framed(b"c")]
+ONE = [parse("SELECT 1"), bind(), describe("P"), execute()]
+WIDE = [parse("SELECT repeat('x', 100000)"), bind(), execute()]
+NAMED = [parse(ADD_LATER, "s"), bind(statement="s"), execute(most=1), framed(b"C", b"Ss\0")]
 AUTOCOMMITS = {
+    "pipeline": [*ONE, *WIDE, parse(ADD), bind(), describe("P"), execute(), *ONE, SYNC],
+    "pipeline's commit": [*ONE, bind(), execute(), *NAMED, *ONE, parse("SELECT 2"), SYNC],
+    "bound before": [parse(ADD_LATER), bind(portal="p"), *ONE, execute("p"), FLUSH, SYNC],
+    "functions": [query(f"SELECT set_config('jit', 'on', true); SELECT repeat('x', 100000); {ADD}")],
     "binary": [parse(ADD), bind(results=(1,)), describe("P"), execute(), SYNC],
     "commit": [parse(ADD_LATER), bind(results=(1,)), execute(), SYNC],
     "portal": [parse(ADD), bind(portal="p"), execute("p", 5), SYNC],
@@ -225,8 +267,39 @@ def test_the_client_does_not_notice_a_conflict_outside_a_transaction(server, hol
     with closing(server.connect()) as loser, closing(Raw(loser)) as raw:
         raw.ask(query(f"PREPARE adding AS {ADD}"))
         raw.socket.sendall(b"".join(AUTOCOMMITS[name]))
-        eventually(lambda: sqlstate(connection, "SELECT FROM kids WHERE id = 1 FOR SHARE NOWAIT") == "55P03")
+        eventually(lambda: has_added(connection))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
         answers = raw.answers()
         assert connection.execute("DELETE FROM kids").rowcount == 1
         assert answers == raw.ask(*AUTOCOMMITS[name])
+
+
+def has_added(connection: Connection) -> bool:
+    return sqlstate(connection, "SELECT FROM kids WHERE id = 1 FOR SHARE NOWAIT") == "55P03"
+
+
+def test_a_copy_that_does_not_fit_in_memory_runs_again(server, holder, connection) -> None:
+    padding = [framed(b"H", bytes(1 << 20))] * 33  # COPY ignores Flush, so the nodes have little to do
+    with closing(server.connect()) as loser, closing(Raw(loser)) as raw:
+        raw.socket.sendall(b"".join([query("COPY kids FROM STDIN"), *padding, *DATA]))
+        eventually(lambda: has_added(connection))
+        holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
+        assert raw.answers() == ["G", "C b'COPY 1\\x00'", "Z b'I'"]
+
+
+@pytest.mark.parametrize("sql", ["", "COMMIT", "SELECT pg_advisory_lock(40)"])
+def test_a_pipeline_does_not_repeat_what_was_seen_or_lasts(server, holder, connection, sql: str) -> None:
+    between = [parse(sql), bind(), execute()] if sql else [FLUSH]
+    with closing(server.connect()) as loser, closing(Raw(loser)) as raw:
+        raw.socket.sendall(b"".join([*ONE, *between, *NAMED, SYNC]))
+        eventually(lambda: has_added(connection))
+        holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
+        assert raw.answers()[-2:] == ["E 40001", "Z b'I'"]
+
+
+def test_the_transaction_timeout_outlasts_a_lost_commit(server, holder, connection) -> None:
+    with closing(server.connect(options="-c transaction_timeout=700")) as loser, closing(Raw(loser)) as raw:
+        raw.socket.sendall(b"".join(AUTOCOMMITS["commit"]))
+        eventually(lambda: has_added(connection) or select.select([raw.socket], [], [], 0)[0])
+        holder.execute("DELETE FROM kids WHERE id = 1")
+        assert raw.answers()[-1] == "E 25P04"

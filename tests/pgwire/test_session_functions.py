@@ -22,6 +22,16 @@ def test_a_view_of_the_catalogs_knows_the_session(connection: psycopg.Connection
     assert connection.execute("TABLE here").fetchall() == [("admin", "txstore")]
 
 
+def test_views_and_defaults_see_the_settings_of_the_session(connection: psycopg.Connection[Any]) -> None:
+    settings = ", ".join(f"current_setting('{name}')" for name in ("search_path", "TimeZone", "server_version"))
+    seen = f"concat_ws('|', current_schema, {settings})"
+    connection.execute(f"CREATE VIEW path AS SELECT {seen}; CREATE TABLE paths (seen text DEFAULT {seen})")
+    for path in ("DEFAULT", "pg_catalog, public", "''"):
+        connection.execute(f"SET search_path = {path}; SET TIME ZONE 'GMT'")
+        for sql in ("TABLE public.path", "INSERT INTO public.paths DEFAULT VALUES RETURNING seen"):
+            assert connection.execute(sql).fetchall() == connection.execute(f"SELECT {seen}").fetchall()
+
+
 def test_the_current_schema_follows_the_search_path(connection: psycopg.Connection[Any]) -> None:
     own, both = "pg_catalog", ["pg_catalog", "public"]
     paths = [(own, own, [own]), ("''", None, [own]), ("pg_catalog, public", own, both), ("DEFAULT", "public", both)]

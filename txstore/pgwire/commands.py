@@ -26,6 +26,7 @@ ADVISORY = frozenset(f"pg_{verb}{mode}" for verb in _ADVISORY for mode in ("", "
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))
 _DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
+_LOCKING = frozenset(("for", word) for word in ("update", "share", "no", "key"))
 _ADJECTIVES = ("or", "replace", "recursive", "unique", "unlogged")
 _OWN = frozenset((
     "abort", "analyze", "begin", "close", "commit", "copy", "deallocate", "declare", "discard", "end", "execute",
@@ -69,6 +70,7 @@ class Command(NamedTuple):
     reads_settings: bool = False
     destroys: str = ""  # names the part of a schema change that removes or replaces something
     is_concurrent: bool = False  # it creates or drops an index CONCURRENTLY
+    locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
 
     @property
     def count(self) -> int:
@@ -151,6 +153,8 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
     if kind == DDL:
         is_concurrent = ("index", "concurrently") in pairwise(words[:4])
         found = found._replace(destroys=_destructive_part(words, tag), is_concurrent=is_concurrent)
+    elif (kind, tag) == (READ, "SELECT") and "for" in words:
+        found = found._replace(locks_rows=not _LOCKING.isdisjoint(pairwise(words)))
     return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found
 
 

@@ -7,6 +7,7 @@ one-shot request. A Describe that Execute follows gets the columns of the result
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,11 +17,11 @@ from nodes.limits import MAX_MESSAGE_BYTES
 from nodes.requests import Column
 from txstore.pgwire import commands, portals
 from txstore.pgwire import settings as names
-from txstore.pgwire.commands import DDL, READ, WRITE, Command
+from txstore.pgwire.commands import DDL, OWN, READ, WRITE, Command
 from txstore.pgwire.errors import Fatal, fields_of, refusal
 from txstore.pgwire.portals import BINARY, Portal, Prepared, formats_for
 from txstore.pgwire.session import Session
-from txstore.pgwire.statements import own
+from txstore.pgwire.statements import cursors, own
 from txstore.pgwire.store.rows import Row, Rows, size_of
 from txstore.pgwire.users import LONG_BYTES
 from txstore.pgwire.wire import messages, types
@@ -32,6 +33,8 @@ MOST_TOGETHER = 1_000
 MOST_VALUE_BYTES = MAX_MESSAGE_BYTES  # of the texts that a message's binary values become
 
 _BEGIN_NOTHING = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
+_PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
+_LASTING_CALL = re.compile("advisory_(un)?lock|(cancel|terminate)_backend|fence", re.I)  # no rollback undoes these
 ALWAYS_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
 _UNKNOWN = 705  # the type of a string literal
 
@@ -103,12 +106,11 @@ class Conversation:
         await self._channel.flush()
         self._session.timeouts.on_idle(block is not None)
 
-    def _retried(self, found: Sequence[Command], attempt: Callable[[], Awaitable[None]]) -> Awaitable[None]:
-        """Runs the commands, and again after a conflict if their transaction has no earlier ones."""
+    def _begins_transaction(self) -> bool:
+        """Call it once for each Query or Execute. Only the first of a transaction can run again after a conflict."""
         is_first = not self._has_executed and self._session.transactions.block is None
         self._has_executed = True
-        may_repeat = is_first and (len(found) == 1 or all(map(_is_undone_by_rollback, found)))
-        return self._session.retries.run(attempt) if may_repeat else attempt()
+        return is_first
 
     # -- the simple protocol
 
@@ -119,7 +121,10 @@ class Conversation:
         if not found:
             self._channel.send(messages.EMPTY)
         with self._session.user.reserving(size):
-            await self._retried(found, partial(self._run_all, found))
+            if self._begins_transaction() and (len(found) == 1 or all(map(_is_undone_by_rollback, found))):
+                await self._session.retries.run(partial(self._run_all, found))
+            else:
+                await self._run_all(found)
 
     async def _run_all(self, found: Sequence[Command]) -> None:
         session, tail = self._session, _start_of_tail(found)
@@ -139,7 +144,7 @@ class Conversation:
             is_alone = at == len(found) - 1 and not (command.kind == WRITE and self._may_lack_characters(command))
             rows = await own.execute(session, Portal(Prepared(command, []), is_alone=is_alone))
             count = await self._send_rows(rows)
-            await (self._end_implicit_block() if at == len(found) - 1 else self._channel.take_turns())
+            await (self._end_implicit_block() if at == len(found) - 1 else session.retries.take_turns())
             self._complete(rows, count)
 
     async def _split(self, text: str) -> tuple[Sequence[Command], int]:
@@ -212,7 +217,7 @@ class Conversation:
                 casts = await session.user_types.casts(oids)
                 statement.command = await session.user.convert(work, partial(command.with_casts, casts))
                 statement.oids += [0] * (command.count - len(oids))
-                if command.kind in (READ, WRITE) and await self._channel.next_type() == SYNC:
+                if command.kind in (READ, WRITE) and await session.retries.source.next_type() == SYNC:
                     await own.describe(session, replace(statement))  # the client only wants to see its errors
         session.statements.put(name, statement, statement.size)
         self._channel.send(messages.PARSED)
@@ -246,7 +251,7 @@ class Conversation:
             self._send_columns(statement.columns, ())
         elif kind != b"P":
             raise refusal("08P01", f"invalid DESCRIBE message subtype {kind[0]}")
-        elif _may_wait(portal := session.portal(name)) and await self._channel.next_type() == EXECUTE:
+        elif _may_wait(portal := session.portal(name)) and await session.retries.source.next_type() == EXECUTE:
             self._undescribed = portal
         else:
             await self._describe(portal)
@@ -266,38 +271,69 @@ class Conversation:
             self._channel.send(messages.EMPTY)
             return
         self._session.refuse_if_failed(command)
+        retries = self._session.retries
+        execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, most)
+        is_repeatable = (_is_undone_by_rollback(command) or command.tag == "DEALLOCATE") and not portal.is_held
+        if not self._begins_transaction():
+            if not is_repeatable:
+                retries.give_up()
+            await execute()
+            if not portal.rows.is_over:  # as in `_run_pipeline`
+                retries.give_up()
+        elif is_repeatable and not await self._channel.is_sync_next():
+            restore, size = self._session.checkpoint()
+            await retries.run(partial(self._run_pipeline, restore, execute, portal), size)
+        else:
+            await retries.run(execute)
+
+    async def _run_pipeline(
+        self, restore: Callable[[], None], execute: Callable[[], Awaitable[None]], first: Portal
+    ) -> None:
+        """Makes one attempt at an Execute and the messages that follow it, for as long as they could run again."""
+        session, retries = self._session, self._session.retries
+        restore()
+        self._undescribed = None
+        await execute()
+        if not first.rows.is_over:  # its rows would stay in memory after its Close
+            retries.give_up()
+        while retries.source is not self._channel or (
+            retries.may_repeat and await self._channel.next_type() in _PIPELINED
+        ):
+            kind, body = await session.message()
+            session.start_timeouts()
+            await self._handle(kind, body)
+        if retries.may_repeat:
+            await self._commit_before_sync()
+
+    async def _execute(self, name: str, portal: Portal, is_first: bool, describes: bool, most: int) -> None:
         try:
-            await self._retried(
-                [command], partial(self._execute, name, portal, portal.rows is None, undescribed is portal, most)
-            )
+            if is_first:
+                await self._start(portal, portal.statement.command, most)
+            else:
+                await cursors.refuse_if_outdated(self._session, portal)
+            if describes:
+                await self._describe(portal)
+            count = await self._send_rows(portal.rows, portal.formats, most)
+            if is_first and not portal.rows.is_over:
+                await self._session.keep(name, portal)
+            self._complete(portal.rows, count)
+            await self._commit_before_sync()
         except StoreError:
             self._session.portals.drop(name)
             raise
 
-    async def _execute(self, name: str, portal: Portal, is_first: bool, describes: bool, most: int) -> None:
-        """Does not leave the commit to a Sync that follows, which could not run the statement again."""
-        if is_first:
-            await self._start(portal, portal.statement.command, most)
-        if describes:
-            await self._describe(portal)
-        count = await self._send_rows(portal.rows, portal.formats, most)
-        if is_first and not portal.rows.is_over:
-            await self._session.keep(name, portal)
-        self._complete(portal.rows, count)
+    async def _commit_before_sync(self) -> None:
+        """Does not leave the commit to a Sync that follows, which could not run the transaction again."""
         block = self._session.transactions.block
-        if (
-            block is not None
-            and block.open is not None
-            and not block.is_explicit
-            and await self._channel.is_sync_next()
-        ):
+        is_implicit = block is not None and block.open is not None and not block.is_explicit
+        if is_implicit and await self._session.retries.source.is_sync_next():
             await self._end_implicit_block()
 
     async def _start(self, portal: Portal, command: Command, most: int) -> None:
         """A write must not commit before its rows are sent, if sending them can fail."""
         may_not_fit = most > 0 or portal.may_fail_after_running or self._may_lack_characters(command)
         may_fail = command.kind == WRITE and command.returns_rows and may_not_fit
-        portal.is_alone = _may_wait(portal) and not may_fail and await self._channel.is_sync_next()
+        portal.is_alone = _may_wait(portal) and not may_fail and await self._session.retries.source.is_sync_next()
         portal.rows = await own.execute(self._session, portal)
 
     async def _on_close(self, fields: Fields) -> None:
@@ -336,7 +372,9 @@ def _start_of_tail(found: Sequence[Command]) -> int:
 
 
 def _is_undone_by_rollback(command: Command) -> bool:
-    return command.tag in ("SET", "RESET", "SHOW", "NOTIFY") or (command.kind != DDL and not command.tokens)
+    if command.kind == OWN:
+        return command.tag in ("SET", "RESET", "SHOW", "NOTIFY")
+    return command.kind != DDL and not (command.tokens and _LASTING_CALL.search(command.sql))
 
 
 def _may_wait(portal: Portal) -> bool:

@@ -54,6 +54,7 @@ class Portal:
     is_alone: bool = False
     made_at: int = field(default_factory=time.monotonic_ns)
     is_new: bool = True  # its transaction is still open
+    write_count: int = 0  # that of the session when its rows were last known to be current
 
     @property
     def size(self) -> int:

@@ -1,7 +1,7 @@
 """Runs an implicit transaction again after a conflict, if it has needed an interactive transaction of the store.
 
-Its answers stay unsent until it has committed, and the data of its COPY are kept. The nodes' client already retries
-one-shot requests.
+Its answers stay unsent until it has committed, and the messages of its pipeline or its COPY are kept. The nodes' client
+already retries one-shot requests.
 
 *Invariant*: a transaction runs again only if it certainly did not happen, and the client has seen none of its answers.
 """
@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -20,12 +19,11 @@ from txstore.pgwire.settings import Settings
 from txstore.pgwire.store.transactions import Transactions
 from txstore.pgwire.users import MOST_KEPT_BYTES, User
 from txstore.pgwire.wire.channel import Channel, Position
+from txstore.pgwire.wire.spool import MAX_MEMORY_BYTES, Spool
 
-MAX_BYTES = 32 << 20  # that one transaction keeps
-MESSAGE_BYTES = 100  # the memory of a message besides its body
+MAX_BYTES = 32 << 20  # that one transaction keeps in memory
+MAX_SPOOLED_BYTES = 1 << 30  # of one user
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.002, 0.25
-
-Message = tuple[bytes, bytes]
 
 
 class Retries:
@@ -34,16 +32,31 @@ class Retries:
     def __init__(self, user: User, channel: Channel, settings: Settings, transactions: Transactions) -> None:
         self._user, self._channel, self._settings, self._transactions = user, channel, settings, transactions
         self._start: Position | None = None  # where the answers begin; None if nothing can run again
-        self._bytes = 0
+        self._bytes = self._saved_bytes = 0
         self._is_copying = False
-        self._read: list[Message] = []  # the messages of COPY that this attempt has read
-        self._unread: deque[Message] = deque()  # those that only earlier attempts have read
+        self._spool: Spool | None = None
 
-    async def run(self, attempt: Callable[[], Awaitable[None]]) -> None:
-        """`attempt` begins a transaction, and changes nothing in the session that a rollback would leave."""
+    @property
+    def may_repeat(self) -> bool:
+        return self._start is not None
+
+    @property
+    def source(self) -> Channel | Spool:
+        """Returns what has the client's next message."""
+        return self._spool if self._spool is not None and self._spool.has_unread else self._channel
+
+    def give_up(self) -> None:
+        """Makes the running attempt the last one."""
+        self._start = None
+
+    async def run(self, attempt: Callable[[], Awaitable[None]], saved_bytes: int = 0) -> None:
+        """`attempt` begins a transaction, and changes nothing in the session that would disturb the next attempt. It
+        keeps `saved_bytes` of memory for that."""
         transactions, pause_s, deadline = self._transactions, FIRST_PAUSE_S, 0.0
-        self._start = self._channel.position
+        self._start, self._saved_bytes = self._channel.position, saved_bytes
         try:
+            if saved_bytes:
+                self._count_kept()
             while not await self._succeeds(attempt):
                 deadline = deadline or time.monotonic() + self._settings.request_timeout_ms / 1000
                 if time.monotonic() > deadline:
@@ -51,11 +64,9 @@ class Retries:
                 await transactions.roll_back()
                 await transactions.interrupts.interruptible(partial(asyncio.sleep, pause_s))
                 pause_s = min(2 * pause_s, MAX_PAUSE_S)
-                self._read, self._unread = [], deque([*self._read, *self._unread])
-                self._count(sum([MESSAGE_BYTES + len(body) for _, body in self._unread]))
         finally:
             self._start, self._is_copying = None, False
-            if self._bytes:
+            if self._bytes or self._spool is not None:
                 await self._release()
 
     async def _succeeds(self, attempt: Callable[[], Awaitable[None]]) -> bool:
@@ -65,15 +76,29 @@ class Retries:
             await attempt()
         except StoreError as error:
             may_help = self._transactions.begun_count > begun and fields_of(error, False)["C"] == RETRY
-            if may_help and self._start is not None and self._channel.take_back(self._start):
+            if may_help and self._rewind():
                 return False
             raise
         return True
 
-    def holds_back(self, size: int) -> bool:
-        """Returns whether an answer of this size must stay unsent for now."""
-        block = self._transactions.block
-        return block is not None and block.open is not None and self._keeps(size)
+    def _rewind(self) -> bool:
+        """Returns whether the messages and the answers are back where the transaction began."""
+        if self._start is None:
+            return False
+        try:
+            if self._spool is not None:
+                self._spool.rewind()
+        except OSError:
+            return False
+        return self._channel.take_back(self._start)
+
+    def take_turns(self) -> Awaitable[None]:
+        """Lets other users run. It flushes many answers, unless their transaction may run again."""
+        if self._start is not None and (block := self._transactions.block) is not None and block.open is not None:
+            self._count_kept()
+            if self.may_repeat:
+                return self._user.turns.take()
+        return self._channel.take_turns()
 
     async def begin_copy(self, invitation: bytes) -> None:
         """Asks the client for the data of COPY, unless an earlier attempt has."""
@@ -83,23 +108,28 @@ class Retries:
             if self._start is not None:
                 self._start, self._is_copying = self._channel.position, True
 
-    async def copy_message(self, receive: Callable[[], Awaitable[Message]]) -> Message:
-        """Returns the next message of COPY."""
-        is_kept = bool(self._unread)
-        message = self._unread.popleft() if is_kept else await receive()
-        if is_kept or self._keeps(MESSAGE_BYTES + len(message[1])):
-            self._read.append(message)
-        elif self._bytes:
-            await self._release()
-        return message
-
-    def _keeps(self, size: int) -> bool:
-        """Leaves half of the user's memory to work that cannot do without it."""
-        if self._bytes + size > MAX_BYTES or self._user.kept_bytes + size > MOST_KEPT_BYTES // 2:
+    def record(self, kind: bytes, body: bytes) -> None:
+        """Keeps a message from the channel for later attempts, as far as there is room."""
+        if self._start is None or self._user.spooled_bytes + len(body) > MAX_SPOOLED_BYTES:
             self._start = None
-        if self._start is not None:
-            self._count(self._bytes + size)
-        return self._start is not None
+            return
+        spool = self._spool = self._spool or Spool()
+        before = spool.size
+        try:
+            spool.append(kind, body)
+        except OSError:
+            self.give_up()
+        self._user.spooled_bytes += spool.size - before
+        self._count_kept()
+
+    def _count_kept(self) -> None:
+        """Leaves half of the user's memory to work that cannot do without it."""
+        spooled = 0 if self._spool is None else min(self._spool.size, MAX_MEMORY_BYTES)
+        size = self._saved_bytes + self._channel.unsent_memory + spooled
+        if size > MAX_BYTES or self._user.kept_bytes + size - self._bytes > MOST_KEPT_BYTES // 2:
+            self.give_up()
+        else:
+            self._count(size)
 
     def _count(self, size: int) -> None:
         self._user.hold(size - self._bytes)
@@ -107,7 +137,10 @@ class Retries:
 
     async def _release(self) -> None:
         """The answers count for the user until the client reads them."""
-        self._read, self._unread = [], deque()
+        if self._spool is not None:
+            self._user.spooled_bytes -= self._spool.size
+            self._spool.close()
+            self._spool = None
         try:
             await self._channel.take_turns()
         finally:

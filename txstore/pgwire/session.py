@@ -86,14 +86,17 @@ class Session:
     async def message(self) -> tuple[bytes, bytes]:
         """Returns the client's next message. A long one counts against the user's memory until the next call."""
         self._release_message()
-        if LONG_BYTES < (length := await self.channel.next_length()) <= MOST_BYTES:
+        source = self.retries.source
+        if LONG_BYTES < (length := await source.next_length()) <= MOST_BYTES:
             try:
                 self.user.reserve(2 * length)
             except TooManyRequests as error:
                 raise Fatal(str(error), error.sqlstate) from None
             self._message_bytes = 2 * length
-        message = await self.channel.message(MOST_BYTES)
-        await self.channel.take_turns()
+        message = await source.message(MOST_BYTES)
+        if source is self.channel:
+            self.retries.record(*message)
+        await self.retries.take_turns()
         return message
 
     def _release_message(self) -> None:
@@ -130,7 +133,7 @@ class Session:
             data = await self.user.convert(size, encode)
             with self.user.holding(2 * len(data)):  # the socket's buffer has a copy
                 self.channel.send(data)
-                await (self.user.turns.take() if self.retries.holds_back(len(data)) else self.channel.take_turns())
+                await self.retries.take_turns()
 
     async def _advisory(self, call: advisory.Call, params: Params) -> Rows:
         transactions, seconds = self.transactions, self.settings.timeouts_ms[names.LOCK_TIMEOUT] / 1000 or inf
@@ -175,7 +178,8 @@ class Session:
             else:
                 await self.transactions.roll_back()
         finally:
-            self.timeouts.stop()
+            if is_committed or not self.retries.may_repeat:  # all attempts share the time of the transaction
+                self.timeouts.stop()
             self.notifications.end_block()
             for name, portal in self.portals:
                 if not portal.is_held or (portal.is_new and not is_committed):
@@ -189,6 +193,19 @@ class Session:
         for each, portal in self.portals:
             if portal.made_at > since:
                 self.portals.drop(each)
+
+    def checkpoint(self) -> tuple[Callable[[], None], int]:
+        """Returns a function that brings back the present statements and portals, and the memory that it keeps."""
+        statements, portals = self.statements.saved(), self.portals.saved()
+
+        def restore() -> None:
+            self.statements.restore(statements)
+            self.portals.restore(portals)
+            for _, portal in self.portals:
+                if not portal.is_held:  # no transaction had begun, so it had not run
+                    portal.rows, portal.is_new = None, True
+
+        return restore, sum([size for _, size in (*statements.values(), *portals.values())])
 
     def statement(self, name: str) -> Prepared:
         if (found := self.statements.get(name)) is None:
@@ -207,6 +224,7 @@ class Session:
             return
         rows.on_page = partial(self._count_again, name)
         takes_locks = self.transactions.block is not None and self.transactions.block.open is not None
+        portal.write_count = self.transactions.write_count
         if rows.tag == "FETCH" or rows.can_scroll or takes_locks:
             try:
                 await rows.load()

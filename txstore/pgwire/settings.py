@@ -36,6 +36,8 @@ _SWITCHES = {
     **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
 }
 _TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
+# A view or a default would get the mirror's values of these. The nodes also recognize pg_dump by its name.
+_ALWAYS_SENT = ("search_path", "timezone", "server_version", "server_version_num", "application_name")
 _LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
 _DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
@@ -164,7 +166,7 @@ class Settings:
     each of its requests, such as a batch of COPY. The nodes get the longer `timeout_ms`, because they give up early."""
 
     def __init__(self, user: str, pid: int) -> None:
-        self.identities = [json.dumps({"user": user, "pid": pid, "role": role}) for role in ("reader", "writer")]
+        self._pid = pid
         self.facts = {"session_authorization": user, LAST_TRANSACTION: ""}
         self._initial: dict[str, str] = {}
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
@@ -178,6 +180,7 @@ class Settings:
         given = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in given])
         self.hides_public = "public" not in self["search_path"]
+        self.identities = _identities(self["session_authorization"], self._pid, *[self[name] for name in _ALWAYS_SENT])
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         timeout_ms = _milliseconds(self["statement_timeout"])
         is_chosen = any("statement_timeout" in each for each in (self._local, self._changed, self._initial))
@@ -238,6 +241,12 @@ class Settings:
     def wants(self, severity: str) -> bool:
         """Returns whether the client wants notices of this severity."""
         return _LEVELS.index(severity.lower()) >= _LEVELS.index(self["client_min_messages"])
+
+
+@lru_cache(maxsize=4_000)
+def _identities(user: str, pid: int, *values: str) -> list[str]:
+    settings = dict(zip(_ALWAYS_SENT, values, strict=True))
+    return [json.dumps({"user": user, "pid": pid, "role": role, "settings": settings}) for role in ("reader", "writer")]
 
 
 def _checked(name: str, text: str, settings: Settings) -> str:

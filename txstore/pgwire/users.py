@@ -86,7 +86,7 @@ class User:
     def __init__(self, account: Account) -> None:
         self.account = account
         self.sessions: dict[int, Stoppable] = {}  # by their numbers
-        self.kept_bytes = self.advisory_locks = 0
+        self.kept_bytes = self.spooled_bytes = self.advisory_locks = 0
         self.requests = asyncio.Semaphore(MOST_REQUESTS)
         self.turns = Turns()
         # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
@@ -177,6 +177,15 @@ class Kept(Generic[T]):
     def drop(self, name: str) -> None:
         if name in self._objects:
             self._user.release(self._objects.pop(name)[1])
+
+    def saved(self) -> dict[str, tuple[T, int]]:
+        """Returns each object with its size."""
+        return dict(self._objects)
+
+    def restore(self, saved: dict[str, tuple[T, int]]) -> None:
+        self.clear()
+        self._objects = dict(saved)
+        self._user.hold(sum([size for _, size in saved.values()]))
 
     def clear(self) -> None:
         for name in list(self._objects):

@@ -26,6 +26,7 @@ MOST_NAME_CHARACTERS = 200
 
 _NO_RETURNING = "COPY of a statement without RETURNING"
 _MEANINGLESS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
+_BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
 _NOT_TABLES = {"v": "view", "S": "sequence"}
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
@@ -65,6 +66,8 @@ async def copy(session: Session, words: Words, is_alone: bool) -> int:
     if not direction:
         raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
     options = _options(words, Options(session.settings.encoding))
+    if options.freezes and direction == "to stdout":
+        raise refusal("22023", "COPY FREEZE cannot be used with COPY TO")
     if query is not None:
         return await _copy_out(session, query, options, is_alone)
     if direction == "to stdout" and is_alone and not session.transactions.has_begun:
@@ -106,13 +109,17 @@ def _options(words: Words, options: Options) -> Options:
             setattr(options, name, value)
         elif name == "null" and len(value) <= MOST_NAME_CHARACTERS:
             options.null = value
-        elif name == "header" and value.lower() in ("on", "true", "1", "off", "false", "0"):
-            options.has_header = value.lower() in ("on", "true", "1")
+        elif name == "header" and value.lower() in _BOOLEANS:
+            options.has_header = _BOOLEANS[value.lower()]
         elif name == "escape":
             escape = value
         elif name == "encoding":
             options.encoding = encodings.ENCODINGS[encodings.canonical(value)]
-        elif name != "freeze":
+        elif name == "freeze":
+            if value.lower() not in _BOOLEANS:
+                raise refusal("42601", "freeze requires a Boolean value")
+            options.freezes = _BOOLEANS[value.lower()]
+        else:
             raise NotSupported(f"the option {name.upper()} {value!r:.40} of COPY")
         words.take(",")
     if is_listed:
@@ -176,6 +183,9 @@ async def _copy_in(session: Session, table: str, targets: list[Target], options:
     source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
     insert = _parsed(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {source}")
     transactions.refuse_if_read_only(insert)
+    if options.freezes and not transactions.enter().has_changed_schema:
+        reason = "the table was not created or truncated in the current subtransaction"
+        raise refusal("55000", f"cannot perform COPY FREEZE because {reason}")
     oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
     format, count = await _format(session, options, oids), 0
     await session.retries.begin_copy(messages.copy_begins(b"G", options.format == "binary", len(targets)))
@@ -228,7 +238,7 @@ async def _batches(session: Session, format: Format) -> AsyncIterator[list[Row]]
 
 async def _pieces(session: Session) -> list[memoryview]:
     """Returns the data of the client's next message, with the first piece last. An empty piece is the end."""
-    kind, body = await session.retries.copy_message(session.message)
+    kind, body = await session.transactions.interrupts.before_timeout(session.message())
     if kind == b"f":
         reason = messages.Fields(body, encoding=session.settings.encoding).string()
         raise refusal("57014", f"COPY from stdin failed: {reason:.200}")

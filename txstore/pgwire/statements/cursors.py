@@ -6,6 +6,8 @@ keeps all its rows. Any other one reads them in pages, and so can only go forwar
 
 from __future__ import annotations
 
+from collections import Counter
+from functools import partial
 from typing import NamedTuple
 
 from nodes.errors import NotSupported
@@ -13,7 +15,7 @@ from txstore.pgwire.commands import READ, Command, Words
 from txstore.pgwire.errors import refusal
 from txstore.pgwire.portals import Portal, Prepared
 from txstore.pgwire.session import Session
-from txstore.pgwire.store.rows import Rows
+from txstore.pgwire.store.rows import Row, Rows
 
 ALL = 2**62
 STEPS, RELATIVE, ABSOLUTE = "steps", "relative", "absolute"
@@ -53,6 +55,8 @@ def declaration(words: Words) -> Declaration:
     words.expect("for")
     if (query := words.query()).kind != READ:
         raise refusal("42P11", "a cursor must have a query that changes nothing")
+    if can_scroll and query.locks_rows:
+        raise NotSupported("a SCROLL cursor with FOR UPDATE or FOR SHARE")
     return Declaration(name, can_scroll, is_held, query)
 
 
@@ -83,7 +87,9 @@ async def close(session: Session, words: Words, _: Portal) -> Rows:
 
 async def fetch(session: Session, words: Words, _: Portal) -> Rows:
     """Runs FETCH or MOVE."""
-    rows, movement = fetched(session, words)
+    cursor, movement = fetched(session, words)
+    await refuse_if_outdated(session, cursor)
+    rows = cursor.rows
     is_move = words.command.tag == "MOVE"
     if is_move and movement == (RELATIVE, 0):
         return Rows(f"MOVE {int(rows.is_on_a_row)}")
@@ -94,14 +100,32 @@ async def fetch(session: Session, words: Words, _: Portal) -> Rows:
     return Rows(f"MOVE {await _skip(part)}") if is_move else part
 
 
-def fetched(session: Session, words: Words) -> tuple[Rows, Movement]:
-    """Returns the rows of the cursor that FETCH or MOVE names, and where it goes."""
+async def refuse_if_outdated(session: Session, cursor: Portal) -> None:
+    """PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
+    has already run, so it runs again after a write, and must still return the rows that are left."""
+    transactions, query, rows = session.transactions, cursor.statement.command, cursor.rows
+    if not (query.locks_rows and cursor.is_new) or rows.is_over or cursor.write_count == transactions.write_count:
+        return
+    current = await session.execute(Portal(cursor.statement, cursor.params))
+    await current.load()
+    if not await session.user.convert(rows.size + current.size, partial(_contains, current.unfetched, rows.unfetched)):
+        message = "a cursor with FOR UPDATE or FOR SHARE whose remaining rows have changed within its transaction"
+        raise NotSupported(f"{message}: fetch the rows before you change them, or leave out that clause")
+    cursor.write_count = transactions.write_count
+
+
+def _contains(rows: list[Row], part: list[Row]) -> bool:
+    return Counter(map(tuple, part)) <= Counter(map(tuple, rows))
+
+
+def fetched(session: Session, words: Words) -> tuple[Portal, Movement]:
+    """Returns the cursor that FETCH or MOVE names, and where it goes."""
     movement = _movement(words)
     words.take("from", "in")
     name = words.last_name()
     if (cursor := session.portals.get(name)) is None or cursor.rows is None:
         raise refusal("34000", f'cursor "{name}" does not exist')
-    return cursor.rows, movement
+    return cursor, movement
 
 
 def _movement(words: Words) -> Movement:

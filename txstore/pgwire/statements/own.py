@@ -53,7 +53,7 @@ async def _described(session: Session, words: Words, statement: Prepared) -> tup
         case "show":
             return [Column(_title(_setting_name(words)), "TEXT")], []
         case "fetch":
-            return cursors.fetched(session, words)[0].columns, []
+            return cursors.fetched(session, words)[0].rows.columns, []
         case "execute":
             target = _executable(session, words.name())
             await session.describe(target)

@@ -89,6 +89,16 @@ class Interrupts:
             timer.cancel()
             self._interrupt = None
 
+    async def before_timeout(self, work: Awaitable[T]) -> T:
+        """Waits for the client, which only a `statement_timeout` of its own choice limits."""
+        if self._deadline == inf:
+            return await work
+        try:
+            async with asyncio.timeout_at(self._deadline):
+                return await work
+        except TimeoutError:
+            raise cancelled(STATEMENT_TIMEOUT) from None
+
     async def fenced_if_interrupted(self, work: Callable[[], Awaitable[T]]) -> T:
         """A write may commit at any moment, so the store must decide whether cancelling it came in time."""
         self.refuse_if_interrupted()

@@ -52,6 +52,11 @@ class Rows:
     def is_on_a_row(self) -> bool:
         return self._passed > 0 and not self._is_beyond
 
+    @property
+    def unfetched(self) -> list[Row]:
+        """Returns the rest of the rows, after `load`."""
+        return self._rows[self._at :]
+
     def _hold(self, rows: list[Row]) -> None:
         self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
 

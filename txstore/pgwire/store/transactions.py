@@ -53,6 +53,7 @@ class Transactions:
         self.client, self.locks, self.warn = client, locks, warn
         self.interrupts = Interrupts(client, settings)
         self.begun_count = 0  # of interactive transactions
+        self.write_count = 0  # of the statements that have written in them
         self._user, self._settings = user, settings
         self._age = ""  # a transaction that has lost a conflict passes its priority on to the next
 
@@ -86,6 +87,7 @@ class Transactions:
             return fetching.rows_of(command, await self._read_catalogs(block, command, statement, described))
         if block is not None and not block.is_read_only:
             block.has_written |= command.kind == WRITE
+            self.write_count += command.kind == WRITE
             fetch = partial(self._within, block, command)
         else:
             fetch = partial(self._alone, block or Block(self._settings.saved(), self._is_read_only()), command)
@@ -140,7 +142,7 @@ class Transactions:
         statement.is_qualified = settings.hides_public
         statement.lock_timeout_ms = settings.timeouts_ms[names.LOCK_TIMEOUT]
         statement.session = settings.identities[self._user.account.may_write]
-        if command.reads_settings or settings.hides_public:  # a view or a default may call current_schema
+        if command.reads_settings:
             is_read_only = block.is_read_only if block and self.has_begun else self._is_read_only()
             statement.session = settings.with_all(statement.session, is_read_only)
         if block is not None:

@@ -15,6 +15,7 @@ from txstore.pgwire.turns import Turns
 from txstore.pgwire.wire.messages import CLOSE, FLUSH, SYNC
 
 READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
+MESSAGE_BYTES = 50  # the memory of a message besides its content
 _AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
 
 Position = tuple[int, int]  # the number of writes, and that of the messages which were sent since the last one
@@ -110,6 +111,10 @@ class Channel(asyncio.Protocol):
     @property
     def position(self) -> Position:
         return self._writes, len(self._unsent)
+
+    @property
+    def unsent_memory(self) -> int:
+        return self._unsent_bytes + MESSAGE_BYTES * len(self._unsent)
 
     def take_back(self, position: Position) -> bool:
         """Drops the messages after `position`. Returns False if the client may already have some."""

@@ -39,6 +39,7 @@ class Options:
     null: str | None = None
     quote: str = '"'
     has_header: bool = False
+    freezes: bool = False
 
 
 class Format(ABC):
