@@ -126,6 +126,7 @@ class SchemaChanger:
 
     async def _stage(self, commit: Commit) -> None:
         self._has_staged = True
+        self._done = [each for each in self._done if each.indexes]  # an index without entries may have missed writes
         await self._run_alone(partial(_define, commit, self._deadline))
         await self._statements.catch_up(commit.catalog[0].catalog + 1, self._deadline)
 

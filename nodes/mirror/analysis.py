@@ -158,11 +158,15 @@ def _index_may_refuse(mirror: Mirror, plan: Plan, table: TableDef, query: Node) 
     has_only_key = all(
         each.word == table.key_name and "INCLUDE" not in each.script for each in mirror.entries.parts(table)
     )
-    if plan.kind not in ("insert", "update") or has_only_key:
+    if plan.kind not in ("insert", "update") or (has_only_key and not mirror.entries.staged(table)):
         return False
     numbers = [int(each["resno"]) for each in query["targetList"] or ()]
     changed = f"ARRAY{numbers}::int2[]" if plan.kind == "update" else "NULL"
-    return mirror.connection.rows(f"SELECT txstore_may_refuse({string(table.sql_name)}, {changed})") == [["t"]]
+    query_sql = f"SELECT txstore_may_refuse({string(table.sql_name)}, {changed})"
+    try:
+        return mirror.connection.rows(f"BEGIN; {mirror.staging([table])}; {query_sql}") == [["t"]]
+    finally:
+        mirror.roll_back({})
 
 
 def _may_use_index(mirror: Mirror, plan: Plan, table: TableDef | None) -> bool:

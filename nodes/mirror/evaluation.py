@@ -208,7 +208,7 @@ class _Evaluation:
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         plan, work = self._plan, self._work
         fills = [filling.filling(each.table, own) for each, own in zip(plan.tables, self._rows, strict=True) if own]
-        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED"]
+        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED", self._mirror.staging(each.table for each in self._written)]
         script += [filling.suspending(each.table for each in plan.tables)] if suspends else []
         script += [statement for statement, _ in fills]
         script += [filling.selection(each.table, each.indexes) for each in self._written]

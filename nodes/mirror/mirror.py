@@ -157,6 +157,15 @@ class Mirror:
             with self._upkeep():
                 self._create(listed[at : at + LOADED_AT_ONCE])
 
+    def staging(self, tables: Iterable[TableDef]) -> str:
+        """Returns the statements that create the tables' staged indexes, and loads what these need. Only the
+        transaction of a write has them, so that neither DDL nor a query of the catalogs sees them."""
+        staged = [each for table in tables for each in self.entries.staged(table)]
+        for each in staged:
+            self.load(self.entries.needs(each))
+            self._dead_entries += 1
+        return "; ".join([self._unjudged(each, each.script) for each in staged])
+
     def _create(self, entries: list[TableDef]) -> None:
         held = {each.name: Held(self._digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
         rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())

@@ -311,13 +311,16 @@ DECLARE script text := pg_get_indexdef(index.indexrelid); condition text := pg_g
     END; END IF;
 END $$;
 
--- Returns whether an index may refuse new values in the `changed` columns, or a new row if that is NULL, because it
--- computes something or holds values of any length. The length of the primary key itself is left to the caller.
+-- Returns whether an index may refuse a value, because it computes something or holds values of any length. The length
+-- of the primary key itself is left to the caller.
+CREATE FUNCTION pg_catalog.txstore_judges(i pg_index) RETURNS bool STABLE LANGUAGE sql AS $$
+    SELECT i.indexprs IS NOT NULL OR i.indpred IS NOT NULL OR (NOT i.indisprimary OR i.indnatts > i.indnkeyatts)
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = i.indrelid AND attnum = ANY(i.indkey) AND attlen < 0) $$;
+
+-- Returns whether an index may refuse new values in the `changed` columns, or a new row if that is NULL.
 CREATE FUNCTION pg_catalog.txstore_may_refuse(target regclass, changed int2[]) RETURNS bool STABLE LANGUAGE plpgsql AS
 $$ BEGIN RETURN EXISTS (SELECT FROM pg_index AS i WHERE indrelid = target
-    AND (changed IS NULL OR changed && ARRAY(SELECT txstore_indexed(i)))
-    AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR (NOT indisprimary OR indnatts > indnkeyatts)
-        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = target AND attnum = ANY(indkey) AND attlen < 0)));
+    AND (changed IS NULL OR changed && ARRAY(SELECT txstore_indexed(i))) AND txstore_judges(i));
 END $$;
 
 -- Replaces each ctid of a list with that of its row's newest version. A deleted row keeps its own.
@@ -482,6 +485,8 @@ ELSIF kind = 'index' THEN RETURN (
         'is_unique', indisunique, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
         'timing', coalesce(condeferrable::int + condeferred::int, 0), 'tree', indexprs, 'condition_tree', indpred,
         'condition', coalesce(pg_get_expr(indpred, indrelid), ''),
+        'using', CASE WHEN indisprimary OR txstore_judges(pg_index)
+            THEN regexp_replace(pg_get_indexdef(id), '^CREATE (UNIQUE )?INDEX (([^ "]|"[^"]*")+ ){3}', '') ELSE '' END,
         'keys', (SELECT coalesce(json_agg(json_build_object('number', indkey[n - 1],
             'sql', pg_get_indexdef(id, n, false), 'type', pg_basetype(coalesce((SELECT atttypid FROM pg_attribute
                 WHERE attrelid = indrelid AND attnum = indkey[n - 1]),

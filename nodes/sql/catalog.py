@@ -60,6 +60,10 @@ class Entries:
         """Returns the indexes that have rows, including those that are still being built."""
         return [each for each in self._owned(table) if each.is_stored_index]
 
+    def staged(self, table: TableDef) -> list[TableDef]:
+        """Returns the indexes that are still being built, and that may refuse a value."""
+        return [each for each in self._owned(table) if each.builder and each.script]
+
     def _owned(self, table: TableDef) -> list[TableDef]:
         """An index needs its table first. It may also need types, and other tables for the types of their rows."""
         found = self.dependents(table) if table.kind == TABLE else []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
@@ -17,6 +18,7 @@ from tests.sim.operations import Operation, Steps
 from tests.sim.scripting import staged, told, until
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
+from tests.support.tiers import long
 
 TABLES = (
     "CREATE TABLE p (id INT PRIMARY KEY)",
@@ -113,6 +115,31 @@ def test_an_index_or_a_foreign_key_over_a_new_column_with_the_old_name_is_new(st
 def test_an_index_that_becomes_deferrable_gets_new_entries(store: Store) -> None:
     store.do("CREATE UNIQUE INDEX i ON t (a)", "ALTER TABLE t ADD UNIQUE USING INDEX i DEFERRABLE")
     store.do("DELETE FROM t WHERE id = 1", "INSERT INTO t VALUES (21, 1)")
+
+
+@pytest.mark.parametrize(
+    "index",
+    [
+        'CREATE UNIQUE INDEX "a USING b" ON t (a, note) NULLS NOT DISTINCT',
+        "CREATE INDEX ON t USING gin ((ARRAY[note::label::text]))",
+        long("ALTER TABLE t ADD UNIQUE (a) INCLUDE (note)"),
+        long("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id) INCLUDE (note)"),
+    ],
+)
+def test_an_index_refuses_overlong_values_while_it_is_being_built(store: Store, index: str) -> None:
+    """An older transaction holds up the pass, so that all writes come before its end."""
+    value = random.Random(1).randbytes(1_500).hex()
+    store.do("CREATE DOMAIN label AS text", "ALTER TABLE t ADD note text")
+    _, ask = begun(store.simulation, store.cluster.drivers()[1])
+    built = store.begin(index)
+    until(store.simulation, store.staged)
+    assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
+    writes = [f"INSERT INTO t VALUES (0, 0, 0, '{value}')", f"UPDATE t SET note = '{value}' WHERE id = 1"]
+    assert [store.ask(sql) for sql in writes] == ["54000", "54000"]
+    store.do("INSERT INTO t VALUES (0, 0, 0, 'short')")
+    assert store.staged()
+    assert [type(each) for each in (ask(COMMIT, 2, []), built())] == [Reply, Reply]
+    assert not store.staged()
 
 
 def test_a_pass_checks_the_values_that_the_rows_will_have(store: Store) -> None:

@@ -145,9 +145,14 @@ class Comparison:
                 return True
             if number in old and len({types.family(self.names.type(str(c.type))) for c in (old[number], column)}) > 1:
                 return True
-        # Writers could not maintain a new index whose columns they do not know yet, or that only PostgreSQL enforces.
-        added = [self.after[at] for at in self.of_kind(INDEX, id) if self.after[at].keys and not self.earlier(at)]
-        return any(old != new or make.admits_duplicates(each, self.names) for each in added)
+        # Writers could not maintain a new index with columns or types that they do not know yet, or that only
+        # PostgreSQL enforces.
+        unknown = {each.name for at, each in self.after.items() if each != self.before.get(at)}
+        return any(
+            old != new or not unknown.isdisjoint(each.needed[1:]) or make.admits_duplicates(each, self.names)
+            for each in [self.after[at] for at in self.of_kind(INDEX, id) if not self.earlier(at)]
+            if each.keys or each.using
+        )
 
     def _given_shard_key(self, id: str, shape: Shape) -> tuple[int, ...]:
         table, listed = shape.table, self._shard_by.get(id, ())

@@ -86,7 +86,8 @@ class Described(msgspec.Struct):
     file: int = 0
     columns: list[Column] = []
     checks: list[Check] = []
-    # indexes
+    # indexes; one that may refuse a value has its definition from the word `using` on
+    using: str = ""
     keys: list[Key] = []
     tree: str | None = None
     condition: str = ""

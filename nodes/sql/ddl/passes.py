@@ -3,7 +3,7 @@
 | what changes | the pass | writers meanwhile |
 |---|---|---|
 | a new index | adds its entries, each page in a transaction of its own | continue, and maintain the index |
-| a new index without entries, such as GIN | checks that it could hold the rows | continue |
+| a new index without entries, such as GIN | checks that it could hold the rows | continue, and are checked too |
 | a new CHECK, NOT NULL or foreign key | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |
 | a new unique index that is deferrable or has hashed keys | also copies the rows, and compares them | wait |
@@ -65,7 +65,8 @@ class Passes:
     def _over(self, id: str) -> list[Pass]:
         compared, copies = self._compared, id in self._compared.copied
         source, target = lean(compared.old[id]), self._staged.get(id) or lean(compared.new[id])
-        indexes = [self._staged[each] for each in compared.of_kind(INDEX, id) if each in self._staged]
+        staged = [self._staged[each] for each in compared.of_kind(INDEX, id) if each in self._staged]
+        indexes = [each for each in staged if each.is_stored_index]
         keys = [each for each in compared.of_kind(FOREIGN_KEY, id) if each in self._new_keys or self._converts(id)]
         sequences = [
             lean(compared.new[at]) for at in compared.of_kind(SEQUENCE) if copies and at not in compared.before

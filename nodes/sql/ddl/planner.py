@@ -63,7 +63,7 @@ def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNam
     changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(compared.old.get, put))]})
     if SYSTEM_TABLE.name in changed:
         raise BadRequest(f"permission denied for table {SYSTEM_TABLE.name}", sqlstate="42501")
-    filled = [id for id in put if _is_filled(compared, id)]
+    filled = [id for id in put if _needs_staging(compared, id)]
     staged = {id: entry for id in filled if (entry := entries.table(_hidden_name(request, put[id])))}
     abandoned = _abandoned(request, entries, compared)
     targets = {
@@ -97,10 +97,11 @@ def _staged_by(request: Request, entries: Entries) -> list[TableDef]:
     return [each for each in entries.named.values() if each.builder == request.builder]
 
 
-def _is_filled(compared: Comparison, id: str) -> bool:
-    """Returns whether a pass has to write the rows of this entry."""
+def _needs_staging(compared: Comparison, id: str) -> bool:
+    """Returns whether a pass has to write the rows of this entry, or it has to judge the writes beside a pass."""
     entry = compared.new[id]
-    is_new_index = entry.is_stored_index and not entry.id
+    judges = bool(compared.after[id].using) and not compared.earlier(id) and compared.owner(id) not in compared.copied
+    is_new_index = (entry.is_stored_index or judges) and not entry.id
     return id in compared.copied or (is_new_index and compared.owner(id) in compared.old and not compared.truncates)
 
 
@@ -110,11 +111,14 @@ def _hidden_name(request: Request, entry: TableDef) -> str:
 
 
 def _staged(request: Request, compared: Comparison, id: str) -> TableDef:
-    """Writers maintain a staged index only if it has its `detail`."""
+    """Writers maintain a staged index only if it has its `detail`. Its script makes an index that refuses the same
+    values. That one is not unique, because the engine finds the duplicates."""
     table, entry = compared.owner(id) or id, compared.new[id]
     name, detail = _hidden_name(request, entry), None if table in compared.copied else entry.detail
-    needs = (compared.old[table].name,)
-    return replace(entry, name=name, word=name, script="", needs=needs, detail=detail, builder=request.builder)
+    old, using = compared.old[table], compared.after[id].using
+    script = f"CREATE INDEX ON {old.sql_name} {using}" if detail and using else ""
+    needs = (old.name, *entry.needs[1:]) if script else (old.name,)
+    return replace(entry, name=name, word=name, script=script, needs=needs, detail=detail, builder=request.builder)
 
 
 def _tables_of(entries: Entries, staged: Iterable[TableDef]) -> list[TableDef]:
@@ -124,11 +128,11 @@ def _tables_of(entries: Entries, staged: Iterable[TableDef]) -> list[TableDef]:
 
 def _abandoned(request: Request, entries: Entries, compared: Comparison) -> list[TableDef]:
     """Returns the staged entries of other requests that have run out of time, or that no longer fit their table."""
-    found = []
+    found: list[TableDef] = []
     for id, table in compared.old.items():
         is_altered = id in compared.copied or compared.before[id] != compared.after.get(id)
         for each in entries.dependents(table):
             is_foreign = each.builder not in ("", request.builder)
-            if is_foreign and (is_altered or has_expired(each.builder, request.now_us)):
+            if is_foreign and each not in found and (is_altered or has_expired(each.builder, request.now_us)):
                 found.append(each)
     return found
