@@ -80,7 +80,7 @@ class Statement(msgspec.Struct, array_like=True):
     repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
     The gateway sets it for an INSERT with a long key.
 
-    If it `is_restore`, its rows were stored before, so PostgreSQL does not judge them. That needs the cluster secret.
+    If it `is_restore`, its rows or definitions were stored before, and are not judged. That needs the cluster secret.
 
     If it `gets_time`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
     The first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).

@@ -57,6 +57,7 @@ class SchemaChanger:
         first = statements[0]
         self._request = Request(texts, around.shards, now_us, builder, times=first.times, session=first.session)
         self._request.is_qualified = first.is_qualified
+        self._request.is_restore = first.is_restore
         self._lock_timeout_ms = first.lock_timeout_ms
         self._has_staged = False
         self._begun: set[int] = set()  # the tables that passes have begun to write
@@ -79,7 +80,8 @@ class SchemaChanger:
         if change.changed and not self._gateway.surroundings.is_upgraded:
             raise not_upgraded("a schema change")
         for name in change.changed:
-            permit(name if name.startswith(KEPT) and not self._is_trusted else "", self._user)
+            if self._request.is_restore or (name.startswith(KEPT) and not self._is_trusted):
+                permit(name, self._user)
         return change
 
     async def run(self, change: SchemaChange, steps: Steps) -> None:

@@ -8,6 +8,7 @@ evaluates those that the shards cannot (docs/architecture/8-sql.md).
 | `mirror.py` | creates the catalog's entries there when a statement needs them |
 | `analysis.py` | makes the plan of a text |
 | `filling.py`, `evaluation.py` | run a statement on gathered rows, and read what it changed |
+| `damage.py` | reports a stored row that PostgreSQL cannot take |
 | `definitions.py`, `conversion.py` | run a schema change, and convert or check existing rows for it |
 | `work.py` | lists what a gateway can ask of a helper |
 """

@@ -7,8 +7,9 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.core.engine import Evaluator
-from nodes.errors import NotSupported
+from nodes.errors import BadRequest, NotSupported, TooLarge
 from nodes.mirror import filling
+from nodes.mirror.damage import report_damage
 from nodes.mirror.definitions import load_concerned, run_ddl, starting, words_of
 from nodes.mirror.evaluation import Evaluated, counters, encoded_steps, setting
 from nodes.mirror.mirror import Mirror
@@ -80,7 +81,11 @@ class Convert(msgspec.Struct, array_like=True, tag="convert"):
         older_rules = self._older_rules(mirror)
         if over.names is None:
             script, data = filling.filling(over.source, stored)
-            connection.run(f"{filling.suspending([over.source])}; {script}; {filling.resuming()}", [data])
+            try:
+                connection.run(f"{filling.suspending([over.source])}; {script}; {filling.resuming()}", [data])
+            except (BadRequest, TooLarge):
+                report_damage(mirror, over.source, stored)
+                raise
         for number, sql in enumerate(self.request.statements):
             run_ddl(mirror, number, sql, self.request.times)
         times = filling.setting_times(self.request.times)  # for new CHECKs, and the defaults of new columns

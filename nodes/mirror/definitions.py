@@ -14,7 +14,7 @@ from nodes.errors import BadRequest, ConstraintViolation, NotSupported, StoreErr
 from nodes.mirror.analysis import positioned
 from nodes.mirror.connection import string
 from nodes.mirror.evaluation import setting
-from nodes.mirror.filling import clock, reset_times, setting_times
+from nodes.mirror.filling import clock, reset_times, setting_times, suspending
 from nodes.mirror.mirror import Mirror, Objects
 from nodes.mirror.physical import refuse_physical_conversion
 from nodes.mirror.rewriting import script_with_calls, with_calls
@@ -72,18 +72,25 @@ class PlanChange(msgspec.Struct, array_like=True, tag="change"):
         ids = [id for id, each in known.items() if each.name in names or (each.kind == INDEX and each.table in names)]
         mirror.connection.run(f"BEGIN; {clock(self.request.now_us, self.request.session)}; {started}")
         before, shard_by = _describe(mirror, known, ids), dict[str, tuple[str, ...]]()
+        is_restore = self.request.is_restore
+        if is_restore:  # a domain may refuse a constant by now
+            mirror.connection.run(suspending([]))
         for number, sql in enumerate(self.request.statements):
             with _without_search_path(mirror) if self.request.is_qualified else nullcontext():
                 given = run_ddl(mirror, number, sql, self.request.times)
             earlier, objects = objects, mirror.read_objects()
             if given.listed is not None:
                 shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
+        if is_restore:
+            mirror.connection.run("CALL txstore_resume_constraints()")
         after = _describe(mirror, objects, [id for id in objects if id in before or id not in known])
         if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY]):
             mirror.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
-        for view in (each for id, each in after.items() if each.kind == VIEW and each != before.get(id)):
+        for view in (
+            each for id, each in after.items() if each.kind == VIEW and each != before.get(id) and not is_restore
+        ):
             _refuse_unreadable(mirror, view)
-        return Trial(self.request.statements, before, after, shard_by)
+        return Trial(self.request.statements, before, after, shard_by, is_restore)
 
 
 def _refuse_unreadable(mirror: Mirror, view: Described) -> None:

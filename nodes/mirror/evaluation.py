@@ -20,6 +20,7 @@ from nodes.json_values import large_as_text
 from nodes.limits import MAX_ROW_BYTES
 from nodes.mirror import filling
 from nodes.mirror.connection import Cells, Lost, Result, string
+from nodes.mirror.damage import report_damage
 from nodes.mirror.mirror import Mirror
 from nodes.mirror.work import process, with_mirror
 from nodes.requests import Column
@@ -203,7 +204,12 @@ class _Evaluation:
         self._mirror.roll_back()
         for stored, own in zip(self._plan.tables, self._rows, strict=True):
             self._mirror.load(filling.named_in(self._mirror.entries, stored.table, own))
-        return self._try_to_fill(suspends=True)
+        try:
+            return self._try_to_fill(suspends=True)
+        except (BadRequest, TooLarge):
+            for stored, own in zip(self._plan.tables, self._rows, strict=True):
+                report_damage(self._mirror, stored.table, own)
+            raise
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         plan, work = self._plan, self._work

@@ -212,7 +212,7 @@ def places_in(result: Result) -> set[bytes | None]:
 
 def identify(table: TableDef, found: list[Found], stored: Sequence[Row]) -> None:
     """Gives rows their hidden keys, which PostgreSQL does not have. Rows with the same values are interchangeable."""
-    (place,), visible = table.primary_key, table.visible
+    (place,), visible = table.primary_key, [at for at in table.visible if not table.columns[at].is_generated]
     keys: dict[str, list[Value]] = {}
     for row in stored:
         keys.setdefault(_content(row, visible), []).append(row[place])

@@ -22,7 +22,7 @@ from nodes.requests import Statement
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.catalog import Entries
-from nodes.sql.ddl.older import described_for_mirror
+from nodes.sql.ddl.older import adapted
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import TableDef
 
@@ -101,7 +101,7 @@ class _Process:
             self.entries.remove(name)
         for name, table in tables.items():
             if self.stored.get(name) is not table:
-                self.entries.put(table if table.sql_name else described_for_mirror(table))
+                self.entries.put(adapted(table))
         self.entries.version, self.stored = version, tables
 
     def disconnect(self) -> None:

@@ -11,7 +11,7 @@ import heapq
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.surroundings import Surroundings
 from nodes.requests import Definition, Shard, Table, TableColumn
-from nodes.sql.ddl.older import described_for_mirror
+from nodes.sql.ddl.older import adapted
 from nodes.sql.keys import slots_of_shard
 from nodes.sql.schema import TABLE, ColumnDef, Index, TableDef
 from nodes.sql.types import to_client
@@ -37,7 +37,7 @@ def definitions(catalog: Catalog, after: int) -> list[Definition]:
     later = [each for each in catalog.objects if each.id > after]
     page, characters = list[Definition](), 0
     for entry in heapq.nsmallest(MOST_TABLES, later, key=lambda each: each.id):
-        page.append(_definition(entry if entry.sql_name else described_for_mirror(entry)))
+        page.append(_definition(adapted(entry)))
         characters += len(page[-1].script)
         if characters > PAGE_CHARACTERS:
             break

@@ -9,9 +9,11 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.errors import StoreError
 from nodes.requests import Reply
+from nodes.sql.ddl import described
 from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.opened import begun
 from tests.sim.operations import Operation, Steps
@@ -67,6 +69,50 @@ def store() -> Iterator[Store]:
         store = Store(simulation)
         store.do(*TABLES, *ROWS)
         yield store
+
+
+# -- what early builds of 0.3.0 have stored; the patches bring their faults back
+
+
+def test_a_truncated_box_is_reported_with_a_remedy_that_works(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    column = described._column
+    store.do("CREATE INDEX ON p (id)")
+    with monkeypatch.context() as patch:
+        patch.setattr(described, "_column", lambda new, *more: column(replace(new, before="(1"), *more))
+        store.do("ALTER TABLE p ADD c box NOT NULL DEFAULT '(1,1),(0,0)'")
+    store.do("INSERT INTO p VALUES (0, '(2,2),(0,0)')")
+    for sql in ("DELETE FROM p", "ALTER TABLE p ADD CHECK (id < 9)"):
+        message = str(store.begin(sql)())
+        assert """the table p has a damaged row where "id" = '1' """ in message
+    store.do(message.split("`")[1], "UPDATE p SET c = DEFAULT WHERE c = '(1'")
+    store.do("ALTER TABLE p ALTER c TYPE box USING c::box")
+    assert store.ask("SELECT area(c) FROM p ORDER BY id") == [[4], [1], [1]]
+
+
+def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("nodes.sql.ddl.passes.may_exceed_page", lambda _: False)
+        store.do("ALTER TABLE p " + ", ".join(f"ADD c{n} name DEFAULT ''" for n in range(130)))
+    error = store.begin("SELECT p::text FROM p WHERE id = 2")()
+    assert error.info.sqlstate == "XX001"
+    assert """damaged row where "id" = '2' (row is too big""" in str(error)
+    assert store.ask("SELECT * FROM p WHERE id = 2") == [[2, *[""] * 130]]
+    store.do("DELETE FROM p WHERE id = 2")
+
+
+def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = described._key
+    with monkeypatch.context() as patch:
+        patch.setattr(described, "_key", lambda *given: replace(key(*given), type="INT"))
+        create = "CREATE TABLE h (id int PRIMARY KEY, mail text)", "CREATE INDEX i ON h USING hash (lower(mail))"
+        assert store.ask(*create) == []
+    for id, change in enumerate(["SELECT", "ALTER INDEX i RENAME TO j", "ALTER TABLE h ALTER id TYPE bigint"], 1):
+        store.do(f"INSERT INTO h VALUES ({id}, 'Ann')", change)
+        assert store.ask("SELECT count(*) FROM h WHERE lower(mail) = 'ann'") == [[id]]
+    store.do("CREATE INDEX k ON h USING hash (length(mail))")
+    assert "by index k" in str(store.ask("EXPLAIN SELECT * FROM h WHERE length(mail) = 3"))
 
 
 # -- what a change leaves

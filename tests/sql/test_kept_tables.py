@@ -70,3 +70,4 @@ def test_a_program_may_add_its_own_statement_to_the_request_of_a_user(alice: Clu
 
 def test_a_user_cannot_skip_constraints_as_a_restore_does(alice: Cluster) -> None:
     assert is_denied(alice, Statement("INSERT INTO mine SELECT 1, 1", is_restore=True))
+    assert is_denied(alice, Statement("CREATE SEQUENCE wheel", is_restore=True))

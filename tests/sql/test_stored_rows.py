@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import io
 import random
 
 import pytest
 
+from nodes.requests import Request, Statement
 from tests.sql.both import Both, Store, difference, gathered
 from tests.support.tiers import long
+from tests.support.waiting import TIMEOUT_MS
 from txstore.backups.jobs import Jobs
 from txstore.backups.restoring import restore
 from txstore.backups.saving import back_up
@@ -174,6 +177,36 @@ def test_a_stored_row_can_be_backed_up_and_restored(misfits, tmp_path):
     misfits.clear()
     restore(misfits.client, backup, jobs)
     assert misfits.execute("SELECT * FROM t ORDER BY id").rows == before
+
+
+def test_a_definition_that_is_refused_by_now_can_be_restored_and_changed(store, tmp_path):
+    schema = [
+        "CREATE SEQUENCE s",
+        "CREATE DOMAIN future AS date CHECK (VALUE > now())",
+        """CREATE TABLE t (id int CHECK (nextval('s') > 0), own oid GENERATED ALWAYS AS (tableoid) STORED,
+            query tsquery UNIQUE DEFERRABLE, dates future[] DEFAULT '{2001-01-01}')""",
+        """CREATE VIEW v AS WITH RECURSIVE r (n) AS (SELECT 1 UNION ALL SELECT n FROM r)
+            CYCLE n SET mark TO 'y' DEFAULT 'n' USING path SELECT mark FROM r""",
+    ]
+    for sql in schema:
+        store.client.submit(Request([Statement(sql, is_restore=True)], TIMEOUT_MS))
+    store.execute("INSERT INTO t (id, query, dates) VALUES (1, 'a', NULL)")
+    backup, _ = back_up(store.client, tmp_path, Jobs(1))
+    store.clear()
+    restore(store.client, backup, Jobs(1))
+    store.execute("ALTER TABLE t ADD more int")
+    assert store.ask("INSERT INTO t (id, query, dates) VALUES (2, 'a', NULL)").error == "23505"
+    assert store.ask("ALTER TABLE t REPLICA IDENTITY FULL").error == "0A000"
+    assert store.execute("DELETE FROM t RETURNING id, (SELECT max(mark) FROM v)").rows == [[1, "y"]]
+
+
+def test_a_backup_keeps_trailing_spaces_unless_a_length_restores_them(store):
+    """Older backups lack the padding, and a restore compares its own text with theirs."""
+    domains = [f"CREATE DOMAIN {each}" for each in ("a bpchar", "aa a", "aaa aa", "b char(3)", "bb b")]
+    store.client.execute_many([(sql, []) for sql in [*domains, "CREATE TABLE t (a aaa, b bb, c bpchar, d char(3))"]])
+    store.execute("INSERT INTO t VALUES ('x ', 'x ', 'x ', 'x ')")
+    store.client.unload("t", file := io.BytesIO(), "jsonl")
+    assert file.getvalue() == b'{"a":"x ","b":"x","c":"x ","d":"x"}\n'
 
 
 @pytest.mark.parametrize("target", ["(owner) WHERE state = {}", "(owner, coalesce(state, {}))"])

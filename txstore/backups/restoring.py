@@ -17,12 +17,13 @@ from nodes.client import Cluster
 from nodes.client.bulk.batches import BATCH_ROWS
 from nodes.client.bulk.calls import Progress
 from nodes.errors import StoreError, TooLarge
+from nodes.requests import Request, Statement
 from txstore.backups import archive, schema
 from txstore.backups.archive import BackupError, Manifest, TableFile, Tally
 from txstore.backups.jobs import TIMEOUT_S, Jobs
 from txstore.machine.scratch import scratch_cluster
 
-SCHEMA_CHANGE_S = 1_800.0  # a foreign key checks all rows
+SCHEMA_CHANGE_MS = 1_800_000  # a foreign key checks all rows
 _INCOMPLETE = "The restore is incomplete: begin again with an empty cluster"
 
 
@@ -62,13 +63,15 @@ def _fill(cluster: Cluster, backup: Path, manifest: Manifest, jobs: Jobs) -> Non
         name = each.sql_name.replace("'", "''")
         steps = [(f"SELECT setval('{name}', {each.last_value}, {each.is_called})", ())]
         cluster.execute_many(steps, timeout=TIMEOUT_S, idempotency_key=uuid4())
-    jobs.run("comparing", partial(_compare, cluster), manifest.tables)
+    jobs.run("comparing", partial(_compare, cluster, schema.with_generated_ids(manifest.definitions)), manifest.tables)
 
 
 def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
     for statements in requests:
         try:
-            cluster.execute_many([(sql, []) for sql in statements], timeout=SCHEMA_CHANGE_S, idempotency_key=uuid4())
+            cluster.submit(
+                Request([Statement(sql, is_restore=True) for sql in statements], SCHEMA_CHANGE_MS, key=str(uuid4()))
+            )
         except StoreError as error:
             raise BackupError(f"{error}, in: {statements[max(0, error.info.statement)][:200]}") from error
 
@@ -87,8 +90,8 @@ def _load(cluster: Cluster, backup: Path, table: TableFile, progress: Progress) 
             skip, rows = error.info.detail["committed_rows"], max(1, rows // 8)
 
 
-def _compare(cluster: Cluster, table: TableFile, progress: Progress) -> None:
+def _compare(cluster: Cluster, only_counted: set[str], table: TableFile, progress: Progress) -> None:
     cluster.unload(table.table, tally := Tally(), "jsonl", progress, TIMEOUT_S)
-    if tally.rows != table.rows:
+    if tally.rows.count != table.rows.count or (tally.rows != table.rows and table.table not in only_counted):
         counts = f"it has {tally.rows.count:,} rows, and the backup has {table.rows.count:,}"
         raise BackupError(f"the restored table {table.table} differs from the backup; {counts}")

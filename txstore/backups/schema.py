@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from graphlib import TopologicalSorter
 
 from psycopg.sql import Identifier
 
 from nodes.requests import Definition
-from nodes.tokens import statements_of
+from nodes.tokens import statements_of, tokens_of
 from nodes.workload import COORDINATION_TABLES
 
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
 _OWN = (*COORDINATION_TABLES, "txstore_canary", "txstore_decisions", "txstore_selfcheck_")
 MOST_STATEMENTS = 500  # in one request; a wide table may have more comments
+_GENERATED_ID = re.compile(r" generated always as \((?:(?!\) (?:stored|virtual) ).)*? tableoid ")
 
 Requests = list[list[str]]
 
@@ -44,6 +46,12 @@ def before_rows(definitions: list[Definition]) -> Requests:
 def after_rows(definitions: list[Definition]) -> Requests:
     """Foreign keys come last, so that tables and rows can be loaded in any order."""
     return [_statements(each.script) for each in definitions if each.kind == FOREIGN_KEY]
+
+
+def with_generated_ids(definitions: list[Definition]) -> set[str]:
+    """Returns the older tables that generate a column from `tableoid`, which has other values after a restore."""
+    tokens = {each.name: tokens_of(each.script) for each in definitions if "tableoid" in each.script}
+    return {name for name, own in tokens.items() if _GENERATED_ID.search(" ".join(each.word for each in own))}
 
 
 def _in_order(definitions: list[Definition]) -> list[Definition]:

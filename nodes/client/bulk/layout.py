@@ -13,8 +13,10 @@ PAGE_ROWS, PAGE_VALUES = 20_000, 200_000
 MAX_BOOLEANS = 1 << 20
 
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
-    CASE WHEN 'bpchar' IN (format_type(atttypid, atttypmod), format_type(typbasetype, typtypmod)) THEN 'bpchar'
-        WHEN pg_basetype(typbasetype) = 'bpchar'::regtype AND typbasetype <> 'bpchar'::regtype THEN 'bpchar'
+    CASE WHEN pg_basetype(atttypid) = 'bpchar'::regtype AND (
+        WITH RECURSIVE bases (id, length) AS (SELECT atttypid, atttypmod
+            UNION ALL SELECT typbasetype, typtypmod FROM bases JOIN pg_type AS base ON base.oid = id)
+        SELECT max(length) < 0 FROM bases) THEN 'bpchar'
         ELSE format_type(pg_basetype(atttypid), NULL) END, attgenerated <> '',
     atthasdef OR attidentity <> '' OR typdefaultbin IS NOT NULL,
     seqrelid::regclass::text, seqincrement > 0, CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END

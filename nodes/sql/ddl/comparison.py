@@ -48,6 +48,7 @@ class Trial(NamedTuple):
     before: Objects
     after: Objects
     shard_by: dict[str, tuple[str, ...]]
+    is_restore: bool
 
 
 class Comparison:
@@ -55,12 +56,12 @@ class Comparison:
     `copied` lists the tables whose rows have to move. `counters` is as in `Request`. Raises NotSupported."""
 
     def __init__(self, trial: Trial, entries: Entries, names: TypeNames, counters: dict[str, State]) -> None:
-        self.statements, self.before, self.after, self._shard_by = trial
+        self.statements, self.before, self.after, self._shard_by, self._is_restore = trial
         self.names, self._counters = names, counters
         self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements)
-        _refuse_unsupported(self.after)
+        _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         self._shapes = {id: self._table(id) for id in self.of_kind(TABLE)}
         self.new = {id: self._entry(id, each) for id, each in self.after.items()}
 
@@ -190,7 +191,7 @@ class Comparison:
             shape = self._shapes[self.owner(id)]
             is_own_key = described.is_primary and not shape.table.has_hidden_key
             is_kept = shape.table.id != 0
-            entry = make.index(described, shape, not is_own_key, self.names, old if is_kept else None)
+            entry = make.index(described, shape, not is_own_key, self.names, old if is_kept else None, self._is_restore)
         elif described.kind == FOREIGN_KEY:
             child, parent = (self._shapes[str(table)] for table in described.tables)
             entry = make.foreign_key(described, child, parent, self.names)
@@ -233,15 +234,23 @@ def _truncates(statements: Sequence[str]) -> bool:
     return kinds == {True}
 
 
-def _refuse_unsupported(objects: Objects) -> None:
+def _unsupported(each: Described | None) -> list[str]:
+    """Returns the features of an object that the store does not have, although an older version may have taken them."""
+    if each is None:
+        return []
+    checks_sequence = any(map(_CHECKS_SEQUENCE.search, [each.script, *(check.sql for check in each.checks)]))
+    return [name for name in (each.refused, "a sequence function in a CHECK" if checks_sequence else "") if name]
+
+
+def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
+    """An object may keep the features with which it was `accepted` before."""
     relations = {each.name for each in objects.values() if each.kind in (TABLE, VIEW)}
-    for each in objects.values():
-        if each.refused:
-            raise NotSupported(each.refused)
+    for id, each in objects.items():
+        for feature in _unsupported(each):
+            if feature not in _unsupported(accepted.get(id)):
+                raise NotSupported(feature)
         if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
-        if any(map(_CHECKS_SEQUENCE.search, [each.script, *(check.sql for check in each.checks)])):
-            raise NotSupported("a sequence function in a CHECK")
         if each.kind in (TABLE, TYPE, DOMAIN) and relations.intersection(each.needed):  # stored values could not follow
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
     if len({each.name for each in objects.values()}) < len(objects):

@@ -222,11 +222,15 @@ def _parsed(printed: str | None) -> Any:
 # -- indexes and foreign keys
 
 
-def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames, kept: TableDef | None) -> TableDef:
+def index(
+    described: Described, shape: Shape, is_stored: bool, names: TypeNames, kept: TableDef | None, is_restore: bool
+) -> TableDef:
     """An index has no rows if the table's own key serves as well, or if PostgreSQL's kind of index is not a tree. The
     rows of a `kept` index keep their form."""
     if not is_stored or not described.keys:
         return entry(described, Index(timing=described.timing, is_primary=described.is_primary))
+    if kept and not kept.is_stored_index:  # see older.py
+        return replace(entry(described, kept.detail), columns=kept.columns, primary_key=kept.primary_key)
     scope, expressions, condition = shape.scope(names), _parsed(described.tree) or [], _parsed(described.condition_tree)
     numbers = [int(each["varattno"]) for each in tree.walk([expressions, condition]) if each[""] == "VAR"]
     numbers += [key.number for key in described.keys if key.number]
@@ -239,6 +243,8 @@ def index(described: Described, shape: Shape, is_stored: bool, names: TypeNames,
     found = [_key(key, item, names) for key, item in zip(described.keys, items, strict=True)]
     for at, old in enumerate(indexes.detail_of(kept).keys if kept else ()):
         found[at] = _kept_key(described.keys[at], old, found[at])
+    if is_restore and described.timing != IMMEDIATE:  # the version that accepted such keys has compared their texts
+        found = [new if _are_exact([new]) else _as_text(key) for key, new in zip(described.keys, found, strict=True)]
     is_exact = _are_exact(found)
     if not is_exact and described.timing != IMMEDIATE:
         raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
@@ -271,6 +277,7 @@ def _key(key: Key, item: Typed | None, names: TypeNames) -> IndexKey:
     type = names.type(str(key.type))
     if type in types.NATIVE.values():
         is_usable = item is not None and not item.may_fail
+        type = BIGINT if type == schema.INT and not key.number else type  # older.py relies on this
         return IndexKey(
             key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1
         )
@@ -284,14 +291,18 @@ def _key(key: Key, item: Typed | None, names: TypeNames) -> IndexKey:
         return _hashed(replace(key, sql=f"translate(({key.sql})::text, ':*ABCD', '')"))
     if not types.is_built_in(type):
         return IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", BIGINT)
+    return _as_text(key)
+
+
+def _as_text(key: Key) -> IndexKey:
     return IndexKey(f"({key.sql})::text", TEXT)
 
 
 def _kept_key(key: Key, old: IndexKey, new: IndexKey) -> IndexKey:
-    """Older versions have hashed a CHAR, and have taken each expression of a hash index for an integer."""
+    """Older versions have hashed a CHAR, and have kept the text of a TSQUERY."""
     if types.family(old.type) == types.family(new.type):
         return new
-    return _hashed(key) if old.type == BIGINT else IndexKey(key.sql, old.type)
+    return _hashed(key) if old.type == BIGINT else _as_text(key)
 
 
 def _hashed(key: Key) -> IndexKey:

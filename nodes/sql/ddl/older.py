@@ -1,4 +1,4 @@
-"""Describes a table of version 0.2.0, whose entry has no script, so that the mirror can hold it."""
+"""Adapts the entries that version 0.2.0 and early builds of 0.3.0 have stored, so that the mirror can use them."""
 
 from __future__ import annotations
 
@@ -7,14 +7,40 @@ import re
 import msgspec
 
 from nodes.sql import types
-from nodes.sql.schema import BIGINT, INT, TEXT, CheckDef, ColumnDef, TableDef, literal, quote
+from nodes.sql.schema import BIGINT, INT, TEXT, VIEW, CheckDef, ColumnDef, Index, TableDef, literal, quote
 
 _WORD = re.compile(r"""'[^']*'|"(?:[^"]|"")*"|\w+|\S""")
 _SHARED = re.compile(r"""['"].*|\d+|[()<>=,-]|AND|OR|NOT|IS|NULL|IN|BETWEEN""", re.S)
+_STRING = "(?:'[^']*')+"
+_CYCLE_MARKS = re.compile(rf'"[^"]*"|{_STRING}| TO ({_STRING})::([\w ]+?) DEFAULT ({_STRING})::\2 USING ')
 
 
-def described_for_mirror(table: TableDef) -> TableDef:
-    """A CHECK that means the same in PostgreSQL becomes known to it. The engine alone enforces the others."""
+def adapted(entry: TableDef) -> TableDef:
+    """Returns a stored entry in today's form."""
+    if not entry.sql_name:
+        return _with_script(entry)
+    if entry.kind == VIEW and " CYCLE " in entry.script:
+        return msgspec.structs.replace(entry, script=_CYCLE_MARKS.sub(_without_casts, entry.script))
+    keys = entry.detail.keys if isinstance(entry.detail, Index) and not entry.detail.is_unique else ()
+    if keys and (keys[0].column, keys[0].type) == (-1, INT) and " USING hash (" in entry.script:
+        # It has taken any expression for an INT, so its rows are useless. Like a GIN index, it goes on without any.
+        return msgspec.structs.replace(entry, detail=Index())
+    return entry
+
+
+def may_be_unreadable(type: str) -> bool:
+    """Returns whether stored texts of this type may be cut off, or name an object that is ambiguous or gone."""
+    return type.startswith(("BOX", "REG", "PG_"))
+
+
+def _without_casts(found: re.Match[str]) -> str:
+    """PostgreSQL prints the marks of CYCLE with casts, which it does not accept there."""
+    return found.expand(r" TO \2 \1 DEFAULT \2 \3 USING ") if found[1] else found[0]
+
+
+def _with_script(table: TableDef) -> TableDef:
+    """Describes a table of version 0.2.0. A CHECK that means the same in PostgreSQL becomes known to it. The engine
+    alone enforces the others."""
     key = ", ".join(quote(table.columns[at].name) for at in table.primary_key)
     checks = [
         f"CONSTRAINT {quote(each.name)} CHECK ({each.expression})" for each in table.checks if _is_shared(table, each)

@@ -20,6 +20,7 @@ from nodes.sql import types
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl.comparison import Comparison
 from nodes.sql.ddl.described import Column
+from nodes.sql.ddl.older import may_be_unreadable
 from nodes.sql.fast.statements import may_exceed_page
 from nodes.sql.gather.constraints import NEW_KEY, Check
 from nodes.sql.gather.planner import lean
@@ -35,8 +36,8 @@ class Pass(msgspec.Struct, array_like=True):
     """Runs over the rows of `source`, which become those of `target`, and fills `indexes` and perhaps a copy.
 
     If `names` is None, PostgreSQL runs the DDL on the rows. Otherwise it runs the DDL first, because it would check new
-    foreign keys against missing rows, restart new `sequences`, or not notice that rows outgrow its page; `names` then
-    says where the rows' values go.
+    foreign keys against missing rows, restart new `sequences`, not notice that rows outgrow its page, or fail to read
+    values that become texts; `names` then says where the rows' values go.
     """
 
     source: TableDef
@@ -72,7 +73,7 @@ class Passes:
             lean(compared.new[at]) for at in compared.of_kind(SEQUENCE) if copies and at not in compared.before
         ]
         may_overflow = not copies and len(target.columns) > len(source.columns) and may_exceed_page(target)
-        names = self._names(id) if self._new_keys or sequences or may_overflow else None
+        names = self._names(id) if self._new_keys or sequences or may_overflow or self._keeps_texts(id) else None
         if self._converts(id):
             self._refuse_converted_parents(id)
         found = [Pass(source, target, indexes, names=names, is_online=True)] if indexes and not copies else []
@@ -90,6 +91,16 @@ class Passes:
         is_changed = any(number in new and _is_converted(each, new[number]) for number, each in old.items())
         return id in compared.copied and (has_using or is_changed)
 
+    def _keeps_texts(self, id: str) -> bool:
+        """Returns whether a change only makes TEXT of columns whose stored texts may be damaged, to repair them."""
+        (old, new), compared = self._compared.columns(id), self._compared
+        if old.keys() != new.keys() or len(compared.statements) > 1 or _USING.search(compared.statements[0]):
+            return False
+        pairs = [(each, new[number]) for number, each in old.items() if _is_converted(each, new[number])]
+        return bool(pairs) and all(
+            may_be_unreadable(compared.names.type(str(was.type))) and now.declared == "text" for was, now in pairs
+        )
+
     def _is_stricter(self, id: str) -> bool:
         """Returns whether existing rows may violate a new CHECK or NOT NULL."""
         (old, new), compared = self._compared.columns(id), self._compared
@@ -103,7 +114,7 @@ class Passes:
         return is_required or any(each.id not in known for each in compared.after[id].checks)
 
     def _names(self, id: str) -> dict[int, str]:
-        if self._converts(id):
+        if self._converts(id) and not self._keeps_texts(id):
             raise NotSupported("changing a type together with a new foreign key or sequence: use separate requests")
         (old, new), compared = self._compared.columns(id), self._compared
         if id not in compared.copied:  # the entry knows the value of each new column in the existing rows

@@ -41,6 +41,7 @@ class Request(msgspec.Struct, array_like=True):
     last_values: dict[int, int] = {}
     converted: list[int] = []
     is_qualified: bool = False  # see `Statement`
+    is_restore: bool = False  # likewise
 
 
 class SchemaChange(msgspec.Struct, array_like=True):
