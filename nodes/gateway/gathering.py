@@ -156,7 +156,7 @@ class Gathering:
         for at, fetched in scans.items():
             rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
         scanned = [len(own) for own in rows]
-        blocks = Blocks(self._gateway.sequences, plan, reads.deadline, is_dry=bound.is_explained)
+        blocks = Blocks(self._gateway.sequences, self._call, reads.deadline, is_dry=bound.is_explained)
         await blocks.begin(reads if self._past else None, self._asker)
         seed, as_json = self._gateway.statements.seed(), bound.from_json and is_last and not bound.is_explained
         while True:
@@ -186,11 +186,11 @@ class Gathering:
                 await self._lock_chosen(found, scans)
             if not await self._add_concerned(found, rows):
                 break
-        if found.error is not None:
-            if plan.skipping and plan.first and scans[plan.first.scan].is_cut:
-                raise _ChooseAgain(GROWTH)  # the cause may be that a subquery has found too few rows
-            raise StoreError.of(found.error)
+        if found.error is not None and plan.skipping and plan.first and scans[plan.first.scan].is_cut:
+            raise _ChooseAgain(GROWTH)  # the cause may be that a subquery has found too few rows
         await blocks.keep_settings(found.counters)
+        if found.error is not None:
+            raise StoreError.of(found.error)
         return found
 
     async def _lock_chosen(self, found: Evaluated, scans: dict[int, Fetched]) -> None:

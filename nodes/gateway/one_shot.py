@@ -257,7 +257,7 @@ class OneShot:
     async def _change_schema(self, now_us: int) -> End:
         changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
         change = await changer.plan()
-        if not change.stages and not change.passes:
+        if not change.stages and not change.passes and not change.limited:
             end = await self._attempt(change.commit.parts, None)
         else:
             end = await self._attempt({}, partial(changer.run, change))

@@ -18,6 +18,7 @@ from nodes.gateway.access import Access, Snapshot, Steps
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.locked import NOTHING, Work, run_alone
 from nodes.gateway.refusals import table_changed
+from nodes.gateway.sequences import stored_state
 from nodes.gateway.services import Services
 from nodes.gateway.shard_reads import Fetched, ShardReads, TablePages
 from nodes.gateway.statements import StalePlan
@@ -94,7 +95,7 @@ class SchemaChanger:
                     raise table_changed()
                 if change.stages:
                     await self._stage(change.commit)
-                elif not await steps.confirming_errors(self._run_passes(change.passes, steps), self._deadline):
+                elif not await steps.confirming_errors(self._read_rows(change, steps), self._deadline):
                     return await _define(change.commit, self._deadline, steps)
             except StalePlan as stale:
                 version = stale.version
@@ -105,7 +106,7 @@ class SchemaChanger:
                 raise NotSupported(message) from None
             if version >= 0:
                 await self._statements.catch_up(version, self._deadline)
-            change = await self.plan()
+            change = await steps.confirming_errors(self.plan(), self._deadline)
 
     async def wait_until_known(self) -> None:
         """Lets this node's catalog get the committed change. Otherwise the client's next statement would be planned
@@ -121,10 +122,19 @@ class SchemaChanger:
     async def _read_last_values(self, sequences: list[TableDef]) -> None:
         with suppress(StalePlan):
             for each in sequences:
-                state = await self._gateway.sequences.take(each, 0, self._deadline)
+                state = await self._gateway.sequences.take(each, 0, self._deadline, self._lock_timeout_ms)
                 self._request.last_values[each.id] = state.last_value
             return
         await self._statements.refresh_catalog(self._deadline)
+
+    async def _read_rows(self, change: SchemaChange, steps: Steps) -> bool:
+        """Runs the passes, and locks the sequences that get new limits. Returns whether it must be planned again."""
+        if await self._run_passes(change.passes, steps):
+            return True
+        planned = dict(self._request.last_values)
+        for each in change.limited:
+            self._request.last_values[each.id] = (await stored_state(each, self._reads(steps), self._asker)).last_value
+        return planned != self._request.last_values
 
     async def _stage(self, commit: Commit) -> None:
         self._has_staged = True

@@ -26,19 +26,22 @@ from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future, Task
 from nodes.sql import sequences
 from nodes.sql.binding import Keys, placeholders
+from nodes.sql.bound import Call
 from nodes.sql.gather.reads import Asker, Reading, by_keys
 from nodes.sql.gather.rows import unpack
-from nodes.sql.plan import Gathered
 from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.sequences import State, Update, after, counter_of
 
+_Asked = list[tuple[int, int, Future[State | None]]]  # has the count, the deadline and the answer of each statement
+
 
 class Sequences:
-    """The statements that ask while a sequence is being advanced share the next transaction."""
+    """The statements that ask while a sequence is being advanced share the next transaction, if they have the same
+    lock timeout."""
 
     def __init__(self, surroundings: Surroundings, attempts: Attempts, deadlines: Deadlines) -> None:
         self._around, self._attempts, self._deadlines = surroundings, attempts, deadlines
-        self._waiting: dict[tuple[int, int], list[tuple[int, int, Future[State | None]]]] = {}  # by id and version
+        self._waiting: dict[tuple[int, int, int], _Asked] = {}  # by id, version and lock timeout
         self._cached: dict[int, tuple[int, State, int]] = {}  # maps an id to its version, state and values left
         self._lent: list[tuple[Collection[int], bytes]] = []
         self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
@@ -55,7 +58,7 @@ class Sequences:
         finally:
             self._lent.remove((ids, age))
 
-    async def take(self, sequence: TableDef, count: int, deadline: int) -> State:
+    async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> State:
         """Takes `count` consecutive values, and returns the state before them. Raises StalePlan or a StoreError."""
         version, state, left = self._cached.get(sequence.id, (0, State(0, False), 0))
         if version == sequence.version and 0 < count <= left:
@@ -64,25 +67,28 @@ class Sequences:
         shard = _place(sequence, self._around.shards)[1]
         taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
         taken.stops.append(lambda: None)
-        key = sequence.id, sequence.version
+        key = sequence.id, sequence.version, lock_timeout_ms
         is_idle = key not in self._waiting
         self._waiting.setdefault(key, []).append((count, deadline, taken))
         if is_idle:
-            self._serve(sequence)
+            self._serve(sequence, lock_timeout_ms)
         found: State | None = await taken
         if found is None:
             raise StalePlan(0)
         return found
 
-    async def set(self, sequence: TableDef, state: State, seen: State | None, deadline: int) -> None:
+    async def set(
+        self, sequence: TableDef, state: State, seen: State | None, deadline: int, lock_timeout_ms: int
+    ) -> None:
         """A statement that has `seen` the state and moves it ahead does not undo what others took since then."""
         self._cached.pop(sequence.id, None)
         is_ahead = seen is not None and sequences.is_ahead(sequence, state, seen)
-        if await self._commit(sequence, sequences.replacing(sequence, state, is_ahead), deadline) is None:
+        update = sequences.replacing(sequence, state, is_ahead)
+        if await self._commit(sequence, update, deadline, lock_timeout_ms) is None:
             raise StalePlan(0)
 
-    def _serve(self, sequence: TableDef) -> None:
-        key, counter = (sequence.id, sequence.version), counter_of(sequence)
+    def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
+        key, counter = (sequence.id, sequence.version, lock_timeout_ms), counter_of(sequence)
         asked, self._waiting[key] = self._waiting[key], []
         if not asked:
             del self._waiting[key]
@@ -91,13 +97,11 @@ class Sequences:
         taken = max(needed, counter.cache) if needed else 0
         deadline = max(deadline for _, deadline, _ in asked)
         Task(
-            self._commit(sequence, sequences.advancing(sequence, taken), deadline),
-            partial(self._on_taken, sequence, asked, taken),
+            self._commit(sequence, sequences.advancing(sequence, taken), deadline, lock_timeout_ms),
+            partial(self._on_taken, sequence, lock_timeout_ms, asked, taken),
         )
 
-    def _on_taken(
-        self, sequence: TableDef, asked: list[tuple[int, int, Future[State | None]]], taken: int, state: Any
-    ) -> None:
+    def _on_taken(self, sequence: TableDef, lock_timeout_ms: int, asked: _Asked, taken: int, state: Any) -> None:
         needed = sum(count for count, _, _ in asked)
         if isinstance(state, State) and taken > needed:
             self._cached[sequence.id] = sequence.version, after(sequence, state, needed), taken - needed
@@ -107,9 +111,9 @@ class Sequences:
                 state = after(sequence, state, count)
             else:
                 future.resolve(state and StoreError.of(state.info))
-        self._serve(sequence)
+        self._serve(sequence, lock_timeout_ms)
 
-    async def _commit(self, sequence: TableDef, update: Update, deadline: int) -> State | None:
+    async def _commit(self, sequence: TableDef, update: Update, deadline: int, lock_timeout_ms: int) -> State | None:
         """Returns the state before the update, or None if the sequence has changed."""
         attempts, around = self._attempts, self._around
         shard, fragments = _fragments(sequence, update, around.shards)
@@ -118,7 +122,16 @@ class Sequences:
                 await attempts.draw(deadline)
             txn, ended = attempts.mint(shard, 0), Future[Any]()
             age = min([ages.undated(txn), *(lent for ids, lent in self._lent if sequence.id in ids)])
-            attempt = Attempt(txn, age, {shard: fragments}, deadline, around, lambda rows, then: None, ended.resolve)
+            attempt = Attempt(
+                txn,
+                age,
+                {shard: fragments},
+                deadline,
+                around,
+                lambda rows, then: None,
+                ended.resolve,
+                lock_timeout_ms=lock_timeout_ms,
+            )
             self._running[attempt] = sequence.id
             attempts.begin(attempt)
             end = await ended
@@ -131,6 +144,13 @@ class Sequences:
                 raise StoreError.of(end.refusal.error)
             await attempts.draw(deadline)
         raise Unavailable(f"no value of {sequence.name} by the deadline: {around.silence_of(shard)}; nothing happened")
+
+
+async def stored_state(sequence: TableDef, reads: ShardReads, asker: Asker) -> State:
+    """Reads the row within the caller's transaction: at its snapshot, or under a lock."""
+    (found,) = await reads.fetch([Reading(asker, sequence, by_keys(asker, sequence, [(sequence.id,)]), "by key")])
+    stored = unpack(sequence, found.packed)
+    return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
 
 
 def _place(sequence: TableDef, shards: int) -> tuple[list[bytes], str]:
@@ -163,7 +183,9 @@ class Blocks:
     If their number is not known, a first run with arbitrary values shows it. A run that `is_dry` takes nothing.
     """
 
-    def __init__(self, source: Sequences, plan: Gathered, deadline: int, is_dry: bool) -> None:
+    def __init__(self, source: Sequences, call: Call, deadline: int, is_dry: bool) -> None:
+        plan = call.plan
+        self._lock_timeout_ms = call.lock_timeout_ms
         self._source, self._plan, self._deadline, self._is_dry = source, plan, deadline, is_dry
         counters = [counter_of(sequence) for sequence, _ in plan.sequences]
         # Rows are unlikely to have these values. Every setval shows on a sequence that is called (`counters`).
@@ -184,15 +206,11 @@ class Blocks:
     async def _read(self, sequence: TableDef, snapshot: ShardReads | None, asker: Asker) -> State:
         """Returns the newest state, as PostgreSQL does, or the snapshot's if DDL has changed the sequence since."""
         try:
-            return await self._source.take(sequence, 0, self._deadline)
+            return await self._source.take(sequence, 0, self._deadline, self._lock_timeout_ms)
         except StalePlan:
             if snapshot is None:
                 raise
-        (found,) = await snapshot.fetch(
-            [Reading(asker, sequence, by_keys(asker, sequence, [(sequence.id,)]), "by key")]
-        )
-        stored = unpack(sequence, found.packed)
-        return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
+        return await stored_state(sequence, snapshot, asker)
 
     async def were_too_few(self, ends: list[State | None]) -> bool:
         """Takes more values if the evaluation, which has left these states, needed them."""
@@ -203,10 +221,10 @@ class Blocks:
         return counts != self._counts
 
     async def keep_settings(self, ends: list[State | None]) -> None:
-        """Stores what `setval` has done."""
+        """Stores what `setval` has done, even if its statement has failed afterwards."""
         for _, sequence, end in self._changed(ends) if self._plan.sets_sequences else ():
             if end != (seen := self._seen.get(sequence.id)):
-                await self._source.set(sequence, end, seen, self._deadline)
+                await self._source.set(sequence, end, seen, self._deadline, self._lock_timeout_ms)
 
     def _changed(self, ends: list[State | None]) -> list[tuple[int, TableDef, State]]:
         pairs = enumerate(zip(self._plan.sequences, ends, strict=False))
@@ -215,9 +233,9 @@ class Blocks:
     async def _take(self, at: int, count: int) -> None:
         """Extends a block to `count` values. It begins anew if someone else has taken the values that follow."""
         sequence, held = self._plan.sequences[at][0], self._counts[at]
-        start = await self._source.take(sequence, count - held, self._deadline)
+        start = await self._source.take(sequence, count - held, self._deadline, self._lock_timeout_ms)
         if not held:
             self.starts[at] = start
         elif start != after(sequence, self.starts[at], held):
-            self.starts[at] = await self._source.take(sequence, count, self._deadline)
+            self.starts[at] = await self._source.take(sequence, count, self._deadline, self._lock_timeout_ms)
         self._counts[at] = count

@@ -7,10 +7,10 @@ from contextlib import contextmanager, suppress
 
 from nodes.errors import BadRequest, NotSupported, StoreError, TooLarge
 from nodes.mirror.connection import Result, string
-from nodes.mirror.filling import setting_times
+from nodes.mirror.filling import clock, setting_times
 from nodes.mirror.mirror import Mirror, type_id
 from nodes.mirror.physical import refuse_physical
-from nodes.mirror.rewriting import mentions_keywords, time_literals, with_calls
+from nodes.mirror.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
 from nodes.requests import DEFAULT_TIMES, Column
 from nodes.sql import text, tree
 from nodes.sql.fast.expressions import Untranslatable
@@ -54,8 +54,9 @@ def _analyse(mirror: Mirror, sql: str, style: int, in_pages: bool, is_qualified:
         mirror.load(loaded)
         plan, query = _describe(mirror, given.sql, is_qualified)
     refuse_physical(mirror, query)
-    if literals := time_literals(mirror.connection, given.sql, query, now_us, mirror.times.zone):
-        given = given.edited(literals)
+    literals = time_literals(mirror.connection, given.sql, query, f"{clock(now_us, '')}; {setting_times(mirror.times)}")
+    if edits := literals + (date_parameters(given.sql, query, mirror.function) if plan.parameters else []):
+        given = given.edited(edits)
         plan, query = _describe(mirror, given.sql, is_qualified)
     plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not literals
     table = None if _row_types(plan, loaded) else _plan_fast(mirror, plan, query)

@@ -25,6 +25,7 @@ from nodes.errors import BadRequest, ConstraintViolation, NotSupported, StoreErr
 
 CONNECT_S, AGAIN_S = 60.0, 0.01
 ROWS_AT_ONCE = 100
+FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 MOST_KEPT_BYTES = 200 << 20
 
 Result = pq.abc.PGresult
@@ -182,7 +183,10 @@ def _error_of(result: Result) -> StoreError:
     if message.endswith(": File too large") and sqlstate == "XX000":
         return TooLarge("this statement writes too many rows at once: split it into several statements")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
-        return NotSupported(f"the function {denied[1]} in this statement, or in a view that it reads; see docs/sql.md")
+        return NotSupported(
+            f"the function {denied[1]}: remove it from this statement, or from the view, CHECK or default that calls it"
+            " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/sql.md"
+        )
     if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
         return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
     if message.startswith("permission denied to create temporary tables"):

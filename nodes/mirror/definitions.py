@@ -17,7 +17,7 @@ from nodes.mirror.evaluation import setting
 from nodes.mirror.filling import clock, reset_times, setting_times, suspending
 from nodes.mirror.mirror import Mirror, Objects
 from nodes.mirror.physical import refuse_physical_conversion
-from nodes.mirror.rewriting import script_with_calls, with_calls
+from nodes.mirror.rewriting import ddl_time_literals, script_with_calls, with_calls
 from nodes.mirror.work import with_mirror
 from nodes.requests import DEFAULT_TIMES, TimeSettings
 from nodes.sql import text
@@ -146,6 +146,7 @@ def run_ddl(mirror: Mirror, number: int, sql: str, times: TimeSettings) -> text.
         given = with_calls(mirror.connection, text.read(sql, text.NUMBERED))
         if times != DEFAULT_TIMES:
             mirror.connection.send(setting_times(times))
+        given = given.edited(ddl_time_literals(mirror.connection, given.sql))
         with positioned(given):
             mirror.connection.execute(given.sql)
         reset_times(mirror.connection, times)

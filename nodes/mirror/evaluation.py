@@ -22,6 +22,7 @@ from nodes.mirror import filling
 from nodes.mirror.connection import Cells, Lost, Result, string
 from nodes.mirror.damage import report_damage
 from nodes.mirror.mirror import Mirror
+from nodes.mirror.rewriting import time_parameter
 from nodes.mirror.work import process, with_mirror
 from nodes.requests import Column
 from nodes.requests import Result as StatementResult
@@ -110,8 +111,10 @@ class _Evaluation:
         keys = [mirror.entries.named[each.key.name] for each in plan.references if each.detail.acts]
         mirror.load([*filter(None, entries), *keys, *mirror.wanted(text.mentioned(plan.sql))])
         filled = {each.table.sql_name: len(own) for each, own in zip(plan.tables, self._rows, strict=True)}
+        before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
         try:
-            found = self._execute()
+            before = self._fill()
+            found = self._execute(before)
         except Lost:
             raise
         except StoreError as error:
@@ -121,7 +124,7 @@ class _Evaluation:
             for stored in (plan.tables[at] for at in plan.written):
                 filled[stored.table.sql_name] += self._added
             mirror.roll_back(filled)
-        if plan.sequences and mirror.connection.is_open:
+        if plan.sequences and before is not None and mirror.connection.is_open:
             found.counters = counters(mirror, [sequence for sequence, _ in plan.sequences])
         if found.error is not None and plan.resolves_conflicts and self._written and mirror.connection.is_open:
             with suppress(BadRequest, ConstraintViolation):
@@ -153,11 +156,13 @@ class _Evaluation:
 
     def _params(self) -> list[str | None]:
         values = zip(self._plan.parameters, self._work.call.values, strict=False)
-        return [None if value is None else types.printer(type)(value) for type, value in values]
+        return [
+            None if value is None else time_parameter(self._mirror.connection, type, types.printer(type)(value))
+            for type, value in values
+        ]
 
-    def _execute(self) -> Evaluated:
+    def _execute(self, before: list[Result]) -> Evaluated:
         work, connection = self._work, self._mirror.connection
-        before = self._fill()
         free = self._unlocked()
         sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
         returned, count = connection.execute(sql, self._params(), MAX_BYTES)
@@ -319,7 +324,7 @@ def setting(sequences: list[TableDef], states: list[State]) -> str:
     script = []
     for sequence, state in zip(sequences, states, strict=True):
         counter = counter_of(sequence)
-        within = min(max(state.last_value, counter.least), counter.most)  # a nextval may have raced with an ALTER
+        within = min(max(state.last_value, counter.least), counter.most)  # version 0.3.0 did not check new limits
         script.append(f"SELECT setval({string(sequence.sql_name)}, {within}, {state.is_called})")
     return "; ".join([*script, "DISCARD SEQUENCES"])
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from nodes.mirror.connection import Connection, string
+from nodes.mirror.connection import FIRST_USER_ID, Connection, string
 from nodes.mirror.rewriting import script_with_calls, script_with_keywords
 from nodes.requests import DEFAULT_TIMES, FIRST_TYPE_ID
 from nodes.sql import types
@@ -26,7 +26,6 @@ from nodes.sql.ddl.described import name_in_catalog
 from nodes.sql.prepare import KEPT
 from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TYPE, VIEW, TableDef
 
-FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 LOADED_AT_ONCE = 100  # a transaction of PostgreSQL can lock only so many tables
 MOST_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MOST_DEAD_ENTRIES = 300

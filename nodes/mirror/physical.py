@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 
 from nodes.errors import NotSupported
-from nodes.mirror.mirror import FIRST_USER_ID, Mirror
+from nodes.mirror.connection import FIRST_USER_ID
+from nodes.mirror.mirror import Mirror
 from nodes.sql import tree
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE
 from nodes.sql.tree import Node

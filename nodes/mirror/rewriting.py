@@ -6,19 +6,21 @@ setup.sql can replace functions, but neither keywords such as CURRENT_DATE nor l
 from __future__ import annotations
 
 import re
-from datetime import date, timedelta
+from collections.abc import Callable
 
-from nodes.errors import BadRequest
-from nodes.mirror.connection import Connection, string
+from nodes.errors import BadRequest, StoreError
+from nodes.mirror.connection import FIRST_USER_ID, Connection, string
 from nodes.sql import text, tree
 from nodes.sql.tree import Node
-from nodes.sql.values import moments
+from nodes.sql.types import is_built_in
 from nodes.tokens import Token, tokens_of
 
 _TIME_WORDS = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
+_BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
 
-_DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
+_NO_TIME = "txstore "
+_TEXT, _DATE = "25", "1082"
 _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
     map(str, (1082, 1083, 1114, 1184, 1266, 1182, 1183, 1115, 1185, 1270, *range(3908, 3914), 4533, 4534, 4535))
 )
@@ -84,26 +86,71 @@ def _syntax_error_at(connection: Connection, sql: str) -> int:
     return position
 
 
-def time_literals(connection: Connection, sql: str, query: Node, now_us: int, zone: str) -> list[tuple[Token, str]]:
-    """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times."""
-    nodes = [node for node in tree.walk(query) if node.get("consttype", node.get("resulttype")) in _TIME_TYPES]
-    offsets = {int(each["location"]) for node in nodes if (each := node.get("arg", node))[""] == "CONST"}
-    if not offsets:
+def time_literals(connection: Connection, sql: str, query: Node, clock: str) -> list[tuple[Token, str]]:
+    """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times.
+    `clock` has the statements that set the time and its zone."""
+    types: dict[int, str] = {}  # by the offset of a constant
+    for node in tree.walk(query):
+        constant, type = (
+            (node["arg"], node["resulttype"]) if node[""] == "COERCEVIAIO" else (node, node.get("consttype", ""))
+        )
+        if constant[""] == "CONST" and (type in _TIME_TYPES or int(type) >= FIRST_USER_ID):
+            types[int(constant["location"])] = type
+    if not types:
         return []
     suspects = [each for each in _strings(sql) if _TIME_WORDS.search(each.word) or _ESCAPED.search(each.word)]
-    literals = [each for each in suspects if len(sql[: each.start].encode()) in offsets]
-    texts = {word: connection.rows(f"SELECT {word}")[0][0] for word in {each.word for each in literals}}
+    literals = [(each, types[at]) for each in suspects if (at := len(sql[: each.start].encode())) in types]
+    if not literals:
+        return []
+    values = ", ".join([f"({each.word}, {type})" for each, type in literals])
+    changed = f"SELECT nullif(txstore_write_out(column1, column2), column1) FROM (VALUES {values})"
+    texts = connection.rows(f"{clock}; {changed}")
+    return [(each, string(new)) for (each, _), (new,) in zip(literals, texts, strict=True) if new]
+
+
+def ddl_time_literals(connection: Connection, sql: str) -> list[tuple[Token, str]]:
+    """Does the same for DDL, so that all its plans and pages get one time. DDL has no tree, so each word is tried."""
+    words = [
+        Token(word[0], *word.span())
+        for each in (_strings(sql) if _TIME_WORDS.search(sql) else [])
+        for word in _TIME_WORDS.finditer(sql, each.start, each.end)
+    ]
     return [
-        (each, string(_TIME_WORDS.sub(lambda word: _time(word[1].lower(), now_us, zone), texts[each.word])))
-        for each in literals
-        if _TIME_WORDS.search(texts[each.word])
+        (each, connection.rows(f"SELECT txstore_write_out({string(each.word)})")[0][0])
+        for each in words
+        if _has_invalid_time(connection, sql[: each.start] + _NO_TIME + sql[each.start :])
     ]
 
 
-def _time(word: str, now_us: int, zone: str) -> str:
-    """A date has no hyphens, because after a time of day they would mean a zone."""
-    now = str(moments.local_text(now_us, zone) if zone else moments.moment_to_text(now_us))
-    return now if word == "now" else f"{date.fromisoformat(now[:10]) + timedelta(_DAYS[word]):%Y%m%d}"
+def _has_invalid_time(connection: Connection, ddl: str) -> bool:
+    """Only a literal fails, because without the clock a cast of such a word gives NULL."""
+    connection.send("SAVEPOINT probe; SET LOCAL txstore.now = ''")
+    try:
+        connection.execute(ddl)
+    except StoreError as error:
+        return error.info.sqlstate == "22007" and _NO_TIME in str(error)
+    finally:
+        connection.send("ROLLBACK TO probe; RELEASE probe")
+    return False
+
+
+def time_parameter(connection: Connection, type: str, value: str) -> str:
+    """Does the same for the text of a parameter, by the clock of the open transaction."""
+    if (type.startswith(("DATE", "TIME", "TS")) or not is_built_in(type)) and _TIME_WORDS.search(value):
+        return connection.rows(f"SELECT txstore_write_out({string(value)}, {string(type)})")[0][0]
+    return value
+
+
+def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> list[tuple[Token, str]]:
+    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup.sql adds `date(text)`."""
+    edits = []
+    for node in tree.walk(query):
+        if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":
+            (given,) = node["args"]
+            at = len(sql.encode()[: max(0, int(given["location"]))].decode()) if given.get("paramtype") == _TEXT else 0
+            if bare := _BARE_PARAMETER.match(sql, at):
+                edits.append((Token(bare[0], at, bare.end()), f"{bare[0]}::timestamptz"))
+    return list(dict.fromkeys(edits))
 
 
 def _strings(sql: str) -> list[Token]:

@@ -148,7 +148,8 @@ DO $$ DECLARE name text; type text; BEGIN
         ('current_time', 'timetz'), ('localtimestamp', 'timestamp'), ('localtime', 'time')
     LOOP
         EXECUTE format($f$CREATE FUNCTION pg_catalog.%I() RETURNS %s STABLE LANGUAGE plpgsql AS
-            'BEGIN RETURN nullif(txstore_real_current_setting(''txstore.now'', true), '''')::timestamptz; END'$f$, name, type);
+            'BEGIN RETURN timestamptz_in(textout(nullif(txstore_real_current_setting(''txstore.now'', true), '''')), 0, -1);
+            END'$f$, name, type);
         CONTINUE WHEN name !~ '^(current_time|localtime)';
         EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(int) RETURNS %2$s STABLE LANGUAGE sql RETURN %2$I(%1$I(), least($1, 6))',
             name, type);
@@ -159,6 +160,56 @@ CALL txstore_replace('statement_timestamp()',
 CALL txstore_replace('age(timestamp)', 'RETURN age(now()::date::timestamp, $1)');
 CALL txstore_replace('age(timestamptz)', 'RETURN age(now()::date::timestamptz, $1)');
 DROP PROCEDURE txstore_replace;
+
+-- Writes out 'now', 'today' and the like by that clock. A date has no hyphens, because after a time they mean a zone.
+CREATE FUNCTION pg_catalog.txstore_time_words() RETURNS text IMMUTABLE LANGUAGE sql
+    RETURN '(?i)\m(?:now|today|tomorrow|yesterday)\M(?:\(\))?';
+CREATE FUNCTION pg_catalog.txstore_write_out(value text) RETURNS text STABLE LANGUAGE plpgsql SET DateStyle = 'ISO' AS $$
+DECLARE word text; days int; BEGIN
+    FOR word, days IN VALUES ('now', NULL), ('yesterday', -1), ('today', 0), ('tomorrow', 1) LOOP
+        value := regexp_replace(value, '\m' || word || '\M(\(\))?',
+            coalesce(to_char(now()::date + days, 'YYYYMMDD'), now()::text), 'gi');
+    END LOOP;
+    RETURN value;
+END $$;
+
+-- Does that only where `type` reads such a word as a time, which shows in the error that another word causes there.
+CREATE FUNCTION pg_catalog.txstore_write_out(value text, type regtype) RETURNS text STABLE LANGUAGE plpgsql AS $$
+DECLARE words text := txstore_time_words(); at int := 0; word text; BEGIN
+    IF now() IS NULL THEN
+        RETURN NULL;
+    ELSIF EXISTS (SELECT FROM pg_cast WHERE castsource = 'text'::regtype AND casttarget = type) THEN  -- see below
+        RETURN CASE WHEN (pg_input_error_info(value, type::text)).sql_error_code = '22007' THEN value
+            ELSE txstore_write_out(value) END;
+    ELSIF pg_input_is_valid(regexp_replace(value, words, 'x', 'g'), type::text) THEN
+        RETURN value;
+    END IF;
+    LOOP
+        at := regexp_instr(value, words, at + 1);
+        EXIT WHEN at = 0;
+        word := regexp_substr(value, words, at);
+        IF (pg_input_error_info(overlay(value PLACING 'x' FROM at), type::text)).sql_error_code = '22007' THEN
+            value := overlay(value PLACING txstore_write_out(word) FROM at FOR length(word));
+        END IF;
+    END LOOP;
+    RETURN value;
+END $$;
+
+-- The casts from texts to times do it too. Each body is analysed before its cast exists, and so has the built-in one.
+-- A function has the name of its type, so that `date(word)` stays a cast.
+DO $$ DECLARE type regtype; name text; source text; BEGIN
+    FOR type, name IN SELECT oid, CASE typtype WHEN 'm' THEN 'txstore_' ELSE '' END || typname FROM pg_type
+        WHERE typname ~ '^_?(date|time(stamp)?(tz)?|(date|ts|tstz)(multi)?range)$'
+    LOOP
+        EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(text) RETURNS %2$s STABLE LANGUAGE sql
+            RETURN CASE WHEN $1 ~ txstore_time_words() THEN txstore_write_out($1, %2$L) ELSE $1 END::%2$s', name, type);
+        FOREACH source IN ARRAY '{text, varchar}'::text[] LOOP
+            EXECUTE format('CREATE CAST (%s AS %s) WITH FUNCTION %I(text)', source, type, name);
+        END LOOP;
+        EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(bpchar) RETURNS %2$s STABLE LANGUAGE sql RETURN $1::text::%2$s;
+            CREATE CAST (bpchar AS %2$s) WITH FUNCTION %1$I(bpchar)', name, type);
+    END LOOP;
+END $$;
 
 CREATE TABLE pg_catalog.txstore_held (name text PRIMARY KEY, held jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_held OWNER TO txstore;
@@ -463,6 +514,9 @@ IF kind = 'table' THEN RETURN (
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
             WHEN EXISTS (SELECT FROM pg_attrdef WHERE adrelid = id AND adbin::text ~ ':varattno -')
                 THEN 'the system column tableoid in a generated column'
+            WHEN EXISTS (SELECT FROM pg_constraint
+                WHERE conrelid = id AND conbin::text ~ ':varattno -[^}]*}(?! :resulttype 2205 )')
+                THEN 'the system column tableoid in a CHECK: drop that CHECK, or write tableoid::regclass'
             ELSE '' END,
         'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', conbin,
             'is_validated', convalidated, 'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),

@@ -42,6 +42,7 @@ class Call(msgspec.Struct, array_like=True):
     is_restore: bool = False  # see `Statement`
     statement_us: int = 0
     session: str = ""
+    lock_timeout_ms: int = 0
 
 
 class Bound(msgspec.Struct, array_like=True):

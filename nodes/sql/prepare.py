@@ -123,6 +123,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us, statement.as_text)
     if bound.call is not None:
         bound.call.statement_us, bound.call.session = statement.statement_us, statement.session
+        bound.call.lock_timeout_ms = statement.lock_timeout_ms
     bound.as_text, bound.is_qualified = statement.as_text, statement.is_qualified
     bound.from_json = statement.from_json and not statement.as_text
     if statement.page is not None and statement.page.shard:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 import pytest
 
-from nodes.errors import Unavailable
+from nodes.errors import NotSupported, Unavailable
 from txstore.backups.archive import BackupError
 from txstore.backups.jobs import Jobs
 from txstore.backups.saving import back_up
@@ -14,6 +16,25 @@ def test_now_is_the_time_of_the_transaction_in_any_spelling(store):
     spellings = [r"E'\tnow'", "U&'now'", r"E'\x6eow'", "u&'!006eow' UESCAPE '!'", "'no'\n'w'", "$now$NOW$now$"]
     (row,) = store.client.query(f"SELECT {', '.join(f'timestamptz {each} = now()' for each in spellings)}")
     assert list(row) == [True] * len(spellings)
+
+
+def test_now_in_a_parameter_is_the_time_of_the_transaction(store):
+    store.execute("CREATE TYPE event AS (word text, at timestamptz)")
+    sql = "SELECT ($1::event).word, ($1::event).at = now(), lower($2::tstzrange) = now()"
+    assert list(store.client.query(sql, ["(now,now)", "[now,)"])[0]) == ["now", True, True]
+
+
+def test_the_cast_of_texts_does_not_change_the_type_of_a_parameter(store):
+    late = datetime.fromisoformat("2020-01-01T23:00-05:00")
+    assert list(store.client.query("SELECT 'é', date($1)::text", [late])[0]) == ["é", "2020-01-02"]
+
+
+def test_the_refusal_of_a_function_in_a_default_says_what_to_do(store):
+    store.execute("CREATE TABLE t (id int, txn bigint DEFAULT txid_current())")
+    with pytest.raises(NotSupported, match=r"txid_current.*DROP DEFAULT"):
+        store.execute("INSERT INTO t VALUES (1)")
+    store.execute("ALTER TABLE t ALTER txn DROP DEFAULT")
+    store.execute("INSERT INTO t VALUES (1)")
 
 
 @pytest.mark.parametrize(

@@ -20,8 +20,8 @@ from nodes.sql.ddl.described import TypeNames
 from nodes.sql.ddl.fragments import NOW, Commit, commit_of
 from nodes.sql.ddl.passes import Pass, Passes
 from nodes.sql.gather.planner import lean
-from nodes.sql.schema import SYSTEM_TABLE, Origin, TableDef
-from nodes.sql.sequences import State
+from nodes.sql.schema import SEQUENCE, SYSTEM_TABLE, Origin, TableDef
+from nodes.sql.sequences import State, counter_of
 from nodes.sql.text import has_not_valid
 
 
@@ -47,7 +47,8 @@ class Request(msgspec.Struct, array_like=True):
 class SchemaChange(msgspec.Struct, array_like=True):
     """If it `stages`, `commit` only creates the staged entries, and the request is planned again afterwards. Otherwise
     the `passes` come first, and `commit` completes the change. `changed` has the names of all entries concerned.
-    If there are `unread` sequences, the request can only be planned with their last values."""
+    If there are `unread` sequences, the request can only be planned with their last values. Those of the
+    `limited` ones, which get new limits, must stay as they are until the commit."""
 
     commit: Commit
     changed: list[str]
@@ -55,6 +56,7 @@ class SchemaChange(msgspec.Struct, array_like=True):
     passes: list[Pass] = []
     unread: list[TableDef] = []
     has_not_valid: bool = False
+    limited: list[TableDef] = []
 
 
 def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNames) -> SchemaChange:
@@ -81,7 +83,10 @@ def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNam
             put[id] = replace(put[id], origin=Origin(compared.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
     commit = commit_of(request.shards, entries, [*put.values(), *others], dropped + abandoned)
-    return SchemaChange(commit, changed, passes=passes, has_not_valid=any(map(has_not_valid, request.statements)))
+    limited = [lean(old) for id, old in compared.old.items() if id in put and _has_new_limits(old, put[id])]
+    return SchemaChange(
+        commit, changed, passes=passes, limited=limited, has_not_valid=any(map(has_not_valid, request.statements))
+    )
 
 
 def plan_clean_up(request: Request, entries: Entries) -> SchemaChange:
@@ -96,6 +101,13 @@ def has_expired(builder: str, now_us: int) -> bool:
 
 def _staged_by(request: Request, entries: Entries) -> list[TableDef]:
     return [each for each in entries.named.values() if each.builder == request.builder]
+
+
+def _has_new_limits(old: TableDef, new: TableDef) -> bool:
+    """Returns whether a sequence keeps its last value, which may lie outside its new limits."""
+    if old.kind != SEQUENCE or old.id != new.id:
+        return False
+    return counter_of(new).least > counter_of(old).least or counter_of(new).most < counter_of(old).most
 
 
 def _needs_staging(compared: Comparison, id: str) -> bool:

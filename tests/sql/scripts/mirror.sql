@@ -12,6 +12,10 @@ DELETE FROM t USING (SELECT ctid AS place FROM t) AS s RETURNING s -- refused
 UPDATE t SET n = 1 RETURNING ctid -- refused
 UPDATE t SET n = 1 RETURNING xmax = 0 -- refused
 ALTER TABLE t ALTER n TYPE text USING ctid::text -- refused
+ALTER TABLE t ADD CHECK (tableoid::int8 % 2 = 0 OR n > 0) -- refused
+CREATE TABLE named (name text PRIMARY KEY CHECK (name = tableoid::regclass::text))
+INSERT INTO named VALUES ('named')
+INSERT INTO named VALUES ('other') -- fails
 CREATE VIEW places AS SELECT ctid AS place FROM t
 TABLE places -- refused
 SELECT id FROM t TABLESAMPLE BERNOULLI (50) REPEATABLE (1) -- refused

@@ -29,6 +29,11 @@ SELECT setval('s', last_value + 1, false) FROM s
 SELECT nextval('s')
 SELECT setval('s', 1)
 SELECT last_value, is_called FROM s
+-- A statement that fails keeps the setval that it has reached, and no other.
+SELECT 1 / (setval('s', n) - 4) FROM generate_series(3, 5) AS n -- fails
+SELECT setval('s', 1 / n) FROM generate_series(0, 1) AS n -- fails
+SELECT nextval('s')
+SELECT setval('s', 1), setval('s', 11) -- fails
 -- It gives out all its values, and stops at its end.
 SELECT nextval('s') FROM generate_series(1, 9)
 SELECT nextval('s') -- fails

@@ -1,0 +1,63 @@
+"""Checks what happens when a schema change and the users of a sequence meet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from nodes.gateway.schema_changes import SchemaChanger
+from nodes.gateway.tasks import Future
+from nodes.requests import Reply
+from nodes.wire.protocol import ROLLBACK
+from tests.sim.scripting import told, until
+from tests.sim.simulation import Simulation
+from tests.sim.sql_client import Client
+from tests.sim.timeline import MS
+
+LIMIT_MS = 300
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[Client]:
+    client = Client(Simulation(7, "calm"))
+    with closing(client.simulation.cluster):
+        yield client
+
+
+def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read, pause = SchemaChanger._read_last_values, Future[None]()
+
+    async def read_and_pause(*arguments) -> None:
+        await read(*arguments)
+        await pause
+
+    monkeypatch.setattr(SchemaChanger, "_read_last_values", read_and_pause)
+    client.ask("CREATE SEQUENCE s")
+    change = client.send("ALTER SEQUENCE s MAXVALUE 5")
+    until(client.simulation, lambda: pause.waiter)
+    client.ask("SELECT nextval('s') FROM generate_series(1, 9)")
+    pause.resolve()
+    assert told(client.simulation, change).info.sqlstate == "22023"
+    assert client.ask("SELECT nextval('s')").results[0].rows == [[10]]
+
+
+def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: Client) -> None:
+    client.ask("CREATE TABLE t (id SERIAL PRIMARY KEY)")
+    holder = client.begin("SELECT * FROM t")
+    change = client.send("TRUNCATE t RESTART IDENTITY")
+    client.simulation.cluster.run(LIMIT_MS * MS)
+    patient = client.send("SELECT nextval('t_id_seq')")
+    for sql in (
+        "SELECT nextval('t_id_seq')",
+        "SELECT setval('t_id_seq', 5)",
+        "SELECT last_value FROM t_id_seq",
+        "ALTER SEQUENCE t_id_seq MAXVALUE 5",
+    ):
+        assert client.ask(sql, LIMIT_MS).info.sqlstate == "55P03", sql
+    client.call(holder, ROLLBACK)
+    assert isinstance(told(client.simulation, change), Reply)
+    assert told(client.simulation, patient).results[0].rows == [[1]]
