@@ -68,6 +68,7 @@ def test_commands_of_the_session_get_the_sqlstate_of_postgresql_or_a_refusal(sto
         "COPY (INSERT INTO t DEFAULT VALUES) TO STDOUT": "0A000",
         "SET TIME ZONE 'CET-1CEST,M3.5.0,M10.5.0/3'": "0A000",
         "RESET lc_numeric": "",
+        "RESET transaction_isolation": "0A000",
         "RESET nonsense": "42704",
     }
     with closing(store.emptied()) as session:

@@ -238,6 +238,8 @@ class Session:
 
     def set(self, name: str, value: str | None, is_local: bool) -> None:
         self.transactions.enter()
+        if value is None and name in ("transaction_isolation", "transaction_read_only", "transaction_deferrable"):
+            raise NotSupported(f'parameter "{name}" cannot be reset')
         if name == "transaction_read_only":
             self.transactions.set_read_only(names.is_on(name, value or "off"))
             return
