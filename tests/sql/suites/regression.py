@@ -27,7 +27,7 @@ _FROM_QUERY = re.compile(r"create\s+table\s+([\w.]+)\s*(?:\([\w\s,]*\))?\s*\bas\
 _DDL = re.compile(r"(create|alter|drop|truncate|comment)\b(?!.*concurrently)", re.I | re.S)
 _WRITE = re.compile(r"(insert|update|delete|merge|copy|with|set(?! (local|transaction)))\b", re.I)
 _SETUP = re.compile(r"(?:create table|create type|insert into|copy) (\w+)", re.I)
-# A few queries take minutes without an index on tenk1. Only they get it, because each gathered statement has to fill it.
+# A few queries take minutes without an index on tenk1. Only they get it, because each gathered statement fills it.
 _INDEXED = {"(select i.unique2 from tenk1 i where": "unique1", "t2.thousand = t1.tenthous OR": "thousand"}
 _COLUMNS = """SELECT string_agg(format('%I %s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
     FROM pg_attribute WHERE attrelid = '{}'::regclass AND attnum > 0"""
