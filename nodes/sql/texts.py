@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from functools import lru_cache, partial
+from typing import Any
 
 from nodes.errors import BadRequest, NotSupported
 from nodes.requests import Value
@@ -86,8 +87,8 @@ def _write_timestamp(micros: int) -> str:
     return str(moments.moment_to_text(micros)).removesuffix("+00")
 
 
-def _write_real(value: Value) -> Value:
-    return doubles.double_to_text(doubles.stored(types.to_client(schema.REAL, value)), fixed_digits=6)
+def _write_real(value: Any) -> Value:
+    return doubles.formatted(doubles.rare_digits(float(value), 24) or types.to_client(schema.REAL, value), 6)
 
 
 _WRITERS: dict[str, Convert] = {

@@ -10,6 +10,7 @@ import random
 
 import pytest
 
+from nodes.sql import texts
 from tests.sql.both import PATHS
 from tests.sql.expressions import Generator
 from tests.sql.one_table import TRAPS, complaints
@@ -106,6 +107,21 @@ def test_known_traps_agree_with_postgresql(with_table, part):
 def test_parameters_take_the_types_that_postgresql_gives_them(with_table):
     found = [line for sql, params in WITH_PARAMETERS for line in complaints(with_table, sql, params)]
     assert not found, "\n".join(found)
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("shared", ["event loop"], indirect=True)
+@pytest.mark.parametrize(("type", "max_power"), [("REAL", 127), ("DOUBLE PRECISION", 1023)])
+def test_floats_have_the_digits_of_postgresql(shared, seed, type, max_power):
+    rng = random.Random(seed)
+    numbers = [
+        float(f"{rng.randint(-(10**digits), 10**digits)}e{rng.randint(-20, 21)}") for digits in [*range(17)] * 200
+    ]
+    numbers += [2e23, *(2.0**power for power in range(-max_power, max_power + 1))]
+    query = f"SELECT n::float8, n::text FROM unnest($1::float8[]::{type}[]) AS n"
+    pairs = shared.theirs.ask(query, [numbers]).rows
+    assert len(pairs) == len(numbers)
+    assert [text for number, text in pairs if texts._WRITERS[type](float(number)) != text] == []
 
 
 @pytest.mark.long

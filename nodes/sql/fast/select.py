@@ -102,8 +102,8 @@ class _Select:
 
 
 def _as_key(item: Typed) -> str:
-    """The engine would take a constant integer for the number of a result column."""
-    return item.compared if item.uses_row else f"coalesce({item.compared}, NULL)"
+    """The engine would take a constant integer for the number of a result column, and it folds `x AND 0` to one."""
+    return item.compared if item.uses_row and "(" not in item.sql else f"coalesce({item.compared}, NULL)"
 
 
 def _clause(word: str, items: list[str]) -> str:

@@ -15,7 +15,8 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
-from decimal import Decimal
+from decimal import ROUND_HALF_EVEN, ROUND_UP, Context, Decimal
+from fractions import Fraction
 from typing import Any
 
 from nodes.errors import NotSupported
@@ -30,6 +31,8 @@ _NUMBER = re.compile(r"[+-]?(?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][+-]?[0-9]
 _SPECIAL = re.compile(r"([+-]?)(nan|inf|infinity)", re.IGNORECASE)
 _FOREIGN = re.compile(r"[+-]?(?:0x|nan\()", re.IGNORECASE)
 _FIXED_DIGITS = 15  # PostgreSQL writes 1e+15 and above with an exponent
+_MIN_REAL_EXPONENT = -125
+_ROUNDINGS = [Context(digits, way) for digits in range(1, 18) for way in (ROUND_HALF_EVEN, ROUND_UP)]
 _MAX_AVERAGED = 1e145
 _UNIT_BITS = 1074  # every double is an integer multiple of 2**-1074
 
@@ -59,14 +62,18 @@ def text_to_double(text: str | None) -> Double | None:
     return value
 
 
-def double_to_text(value: Double | None, fixed_digits: int = _FIXED_DIGITS) -> str | None:
+def double_to_text(value: Double | None) -> str | None:
     """Returns the shortest text that parses back to the same number."""
     if value is None or isinstance(value, str):
         return value
-    number = value
-    if math.isinf(number):
-        return "Infinity" if number > 0 else "-Infinity"
-    sign, digits, exponent = Decimal(repr(number)).as_tuple()
+    return formatted(rare_digits(value, 53) or value, _FIXED_DIGITS)
+
+
+def formatted(number: float | Decimal, fixed_digits: int) -> str:
+    """Writes a number in PostgreSQL's notation."""
+    if not math.isfinite(number):
+        return NAN if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"
+    sign, digits, exponent = Decimal(str(number)).as_tuple()
     assert isinstance(exponent, int), "a finite number has an exponent"
     figures = "".join(map(str, digits)).rstrip("0")
     if not figures:
@@ -80,6 +87,18 @@ def double_to_text(value: Double | None, fixed_digits: int = _FIXED_DIGITS) -> s
         return f"{minus}0.{'0' * -point}{figures}"
     whole, rest = figures[:point].ljust(point, "0"), figures[point:]
     return f"{minus}{whole}.{rest}" if rest else minus + whole
+
+
+def rare_digits(number: float, bits: int) -> Decimal | None:
+    """Returns the shortest decimal that is closer to `number` than to any other float of so many `bits`, or None where
+    plain rounding finds it. Rounding also takes one that lies halfway between two large floats, such as 2e23, and it
+    overlooks that a power of two has more room above than below."""
+    fraction, exponent = math.frexp(abs(number))
+    if exponent <= bits and not (fraction == 0.5 and _MIN_REAL_EXPONENT < exponent < -bits):
+        return None
+    exact, room = abs(Fraction(number)), Fraction(2) ** (exponent - bits - 1)
+    low, high = exact - (room / 2 if fraction == 0.5 else room), exact + room
+    return next(each for way in _ROUNDINGS if low < (each := way.create_decimal(number)).copy_abs() < high)
 
 
 def _arithmetic(operation: Callable[[float, float], float]) -> Callable[[Any, Any], Double | None]:
