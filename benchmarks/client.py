@@ -19,12 +19,12 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection as Pipe
 from typing import Any
 
-from nodes.client import Cluster
-from nodes.requests import COMMITTED, Reply, Request, Result, Statement
-from nodes.wire.codec import Codec
-from nodes.wire.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
-from nodes.wire.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello
-from nodes.wire.protocol import AskStatus, Done, FromClient, Named, StatusIs
+from txstore.client import Cluster
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello
+from txstore.protocol.messages import AskStatus, Done, FromClient, Named, StatusIs
+from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Statement
 
 SECRET = b"the secret of this benchmark"
 TXN = "t" + "a" * 40
@@ -97,7 +97,7 @@ def blocking(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
 
 def awaited(addresses: str, tasks: int, seconds: float) -> tuple[int, float]:
     """Returns (calls, CPU seconds) for tasks on one event loop."""
-    from nodes.client import aio
+    from txstore.client import aio
 
     async def run() -> tuple[int, float]:
         async with aio.Cluster.connect(addresses, secret=SECRET) as cluster:

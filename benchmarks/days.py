@@ -26,11 +26,11 @@ from rich.console import Console
 from monitoring.history import measure, series
 from monitoring.history.baseline import DAY
 from monitoring.metrics.window import Window
-from nodes.client import Cluster
-from nodes.errors import StoreError
-from nodes.metrics.samples import sample
 from tests.support.cluster import served
 from tests.support.load import ACCOUNTS, DEBIT, open_bank, transfer
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.protocol.samples import sample
 
 KINDS = ("rate", "p99", "aborts", "lag")
 REQUESTS_A_SECOND = 60

@@ -18,10 +18,10 @@ from typing import Any
 
 from benchmarks import processes
 from benchmarks.store import NODES, SHARDS, fill
-from nodes.client import Cluster
 from tests.support.cluster import ROOT, free_ports
-from txstore.config.home import Home
-from txstore.machine.up import is_free, missing
+from txstore.client import Cluster
+from txstore.server.config.home import Home
+from txstore.server.launcher.up import is_free, missing
 
 BALANCE = 1_000
 PATIENCE_S = 60.0

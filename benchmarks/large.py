@@ -16,9 +16,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from benchmarks.processes import family_pss_mb, is_compiled
-from nodes.client import Cluster, Transaction
 from tests.support import large
 from tests.support.cluster import LocalCluster, served
+from txstore.client import Cluster, Transaction
 
 EVERY_S = 0.05
 COUNTERS = 100

@@ -13,7 +13,7 @@ from typing import Any
 import psycopg
 
 from benchmarks import contended, report, store
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 READ = "SELECT balance FROM accounts WHERE id = $1"
 OWNERS = "CREATE TABLE owners (id INT PRIMARY KEY, account INT NOT NULL REFERENCES accounts, name TEXT NOT NULL)"

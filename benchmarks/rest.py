@@ -15,8 +15,8 @@ from typing import Any
 from benchmarks import postgres
 from benchmarks.store import Store, draw_transfer
 from benchmarks.web import Web
-from nodes.requests import Request
-from txstore.config.home import Home, Shape
+from txstore.protocol.requests import Request
+from txstore.server.config.home import Home, Shape
 
 PEER_SETTINGS = "benchmarks.rest_settings"
 

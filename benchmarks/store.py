@@ -18,14 +18,14 @@ import msgspec
 
 from benchmarks import processes
 from benchmarks.contended import draw_hot
-from nodes.client import Cluster
-from nodes.client.connection import Connection
-from nodes.client.threads import Threads, run
-from nodes.client.transaction import Transaction
-from nodes.requests import Request, Statement
 from nodes.sql.keys import shard_of_slot, shard_slot
-from nodes.wire.protocol import Call, Failed, ToClient
 from tests.support.cluster import LocalCluster
+from txstore.client import Cluster
+from txstore.client.connection import Connection
+from txstore.client.threads import Threads, run
+from txstore.client.transaction import Transaction
+from txstore.protocol.messages import Call, Failed, ToClient
+from txstore.protocol.requests import Request, Statement
 
 if TYPE_CHECKING:
     from benchmarks.clients import Tally

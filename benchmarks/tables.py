@@ -16,12 +16,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks import processes
-from nodes.client import Cluster
 from tests.support.cluster import LocalCluster, served
+from txstore.client import Cluster
 
 CREATE = "CREATE TABLE {} (id BIGINT PRIMARY KEY, a TEXT, b INT DEFAULT 1, d TIMESTAMPTZ DEFAULT now())"
 FEW, AT_ONCE, SAMPLES = 10, 50, 40
-MOST_RATIO = 2.0
+MAX_RATIO = 2.0
 PATIENCE_S = 120.0
 
 
@@ -79,7 +79,7 @@ def main() -> int:
         }
         compare("restart, ms", *(milliseconds(lambda it=cluster: restart(it)) for cluster in clusters))
         compare("one node, MB", *(processes.family_pss_mb(cluster.processes[1].pid) for cluster in clusters))
-    return int(ratios["CREATE TABLE"] > MOST_RATIO)
+    return int(ratios["CREATE TABLE"] > MAX_RATIO)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 from tests.support.cluster import HOST, ROOT, free_ports
 from tests.support.processes import tied_to_us
-from txstore.config.home import Home
+from txstore.server.config.home import Home
 
 PATIENCE_S = 60.0
 
@@ -36,7 +36,7 @@ class Web:
         """Until it answers."""
         subprocess.run([sys.executable, "manage.py", "prepare"], cwd=ROOT, env=self._environment, check=True)
         with self.home.log_file("web").open("ab") as log:
-            command = [*tied_to_us(), sys.executable, "-m", "txstore.web"]
+            command = [*tied_to_us(), sys.executable, "-m", "txstore.server.web"]
             self._process = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
         deadline = time.monotonic() + PATIENCE_S
         while not self._answers():

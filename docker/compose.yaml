@@ -93,7 +93,7 @@ services:
 
   web:
     <<: *front
-    command: [python, -m, txstore.web, --address, 0.0.0.0]
+    command: [python, -m, txstore.server.web, --address, 0.0.0.0]
     secrets: [api-token, cluster-secret, django-secret-key, database-url, broker-url, alertmanager-password]
     networks: [store, front, monitoring]
     environment:
@@ -117,7 +117,7 @@ services:
 
   sql:
     <<: *front
-    command: [python, -m, txstore.pgwire, --address, 0.0.0.0]
+    command: [python, -m, txstore.server.pgwire, --address, 0.0.0.0]
     secrets: [cluster-secret, django-secret-key, database-url, broker-url]
     environment: {<<: *front-environment, TXSTORE_SQL_PORT: "5433"}
     ports: ["127.0.0.1:${TXSTORE_SQL_PORT:-5433}:5433"]

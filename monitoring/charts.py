@@ -8,8 +8,8 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from nodes.ids import node_name
-from nodes.requests import Step
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import Step
 
 RATE_SECONDS = 10
 SHOWN_SECONDS = 120

@@ -22,10 +22,10 @@ from monitoring.history import series
 from monitoring.metrics import recent
 from monitoring.redaction import without_contents
 from monitoring.transactions import listed, told
-from nodes.errors import BadRequest, NotFound, StoreError
-from nodes.ids import node_name
-from nodes.requests import FILTERS, NEWEST
-from nodes.workload import Search
+from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import FILTERS, NEWEST
+from txstore.protocol.workload import Search
 
 STATUS_S = 3.0
 KINDS = {OK: "good", UNKNOWN: "none", WARN: "busy", FAIL: "bad"}

@@ -9,8 +9,8 @@ from typing import Any
 from monitoring import charts
 from monitoring.dashboard import moment
 from monitoring.transactions import short
-from nodes.ids import from_text, home_of, node_name
-from nodes.requests import Decision, Doubt, LocksOn, Transaction, Transactions
+from txstore.protocol.ids import from_text, home_of, node_name
+from txstore.protocol.requests import Decision, Doubt, LocksOn, Transaction, Transactions
 
 NO_DECISION = "none is known: {home} has not decided, or its replicas did not answer"
 NOT_HERE = "it has heard the outcome, has not prepared, or its leader did not answer"

@@ -7,7 +7,7 @@ Statements, causes and steps may contain row values. Ids and page cursors identi
 
 from __future__ import annotations
 
-from nodes.requests import Decision, Doubt, Transaction, Transactions
+from txstore.protocol.requests import Decision, Doubt, Transaction, Transactions
 
 
 def without_contents(page: Transactions, keep_ids: bool = False) -> Transactions:

@@ -24,7 +24,7 @@ from monitoring.metrics import recent, scrape
 from monitoring.models import Flip
 from monitoring.selfcheck import verdict
 from monitoring.workload import record as usage
-from nodes.errors import StoreError
+from txstore.errors import StoreError
 
 logger = logging.getLogger(__name__)
 _checking = threading.Lock()

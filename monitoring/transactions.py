@@ -10,8 +10,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 from monitoring import charts
-from nodes.ids import node_name
-from nodes.requests import (
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import (
     ABORTED,
     ACTIVE,
     COMMITTED,

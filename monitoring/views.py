@@ -20,7 +20,7 @@ from django.views.decorators.http import require_safe
 from monitoring import dashboard
 
 View = Callable[..., HttpResponse]
-READ = "txstore.read"  # defined in txstore/models.py, which this app must not import
+READ = "txstore.read"  # defined in txstore/server/models.py, which this app must not import
 
 
 def page(view: Callable[..., HttpResponse]) -> View:

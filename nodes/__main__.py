@@ -16,7 +16,7 @@ from pathlib import Path
 
 from nodes import compiled
 from nodes.runtime.config import Config, ConfigError, from_environment, load
-from nodes.version import VERSION
+from txstore.version import VERSION
 
 CHECK_S = 3.0
 
@@ -79,9 +79,9 @@ def _use_batch_scheduling() -> None:
 
 def check(config: Config) -> int:
     """Asks the node for its status. This runs every few seconds, so it avoids importing the node's own modules."""
-    from nodes.client import Cluster
-    from nodes.errors import StoreError
-    from nodes.wire.credentials import CLIENT
+    from txstore.client import Cluster
+    from txstore.errors import StoreError
+    from txstore.protocol.credentials import CLIENT
 
     host, port = config.nodes.get(config.node, config.advertise)
     secret = config.secrets()[CLIENT]

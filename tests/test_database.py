@@ -6,7 +6,7 @@ import pytest
 from django.db import OperationalError
 from django.db.migrations.recorder import MigrationRecorder
 
-from txstore.machine import database
+from txstore.server.launcher import database
 
 pytestmark = pytest.mark.django_db
 

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from monitoring.selfcheck.bank import Transfer
-from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
 from tests.support.waiting import TIMEOUT_S
-from txstore.config.home import Home, Shape
-from txstore.demo import victim
-from txstore.demo.accounts import START, windows
-from txstore.demo.gauge import Gauge
-from txstore.demo.proof import Books, Claim, judge
-from txstore.demo.traffic import Receipt
-from txstore.demo.victim import NoVictim
-from txstore.machine import up
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
+from txstore.server.config.home import Home, Shape
+from txstore.server.demo import victim
+from txstore.server.demo.accounts import START, windows
+from txstore.server.demo.gauge import Gauge
+from txstore.server.demo.proof import Books, Claim, judge
+from txstore.server.demo.traffic import Receipt
+from txstore.server.demo.victim import NoVictim
+from txstore.server.launcher import up
 
 ACCOUNTS = 3
 MOVED = [Transfer(1, 1, 2, 5), Transfer(2, 2, 3, 1)]
@@ -153,7 +153,7 @@ def test_a_process_that_is_not_the_node_is_never_killed(home: Home, sleeper) -> 
 def test_no_node_is_killed_unless_it_will_be_restarted(home: Home) -> None:
     with pytest.raises(NoVictim, match="no `make up` runs"):
         victim.find(home, STATUS)
-    program = "import sys; from txstore.machine import up; lock = up.lock(up.Home(sys.argv[1]));"
+    program = "import sys; from txstore.server.launcher import up; lock = up.lock(up.Home(sys.argv[1]));"
     program += "print('locked', flush=True); sys.stdin.read()"
     pipe, environment = subprocess.PIPE, {**os.environ, "TXSTORE_RESTART_S": "never"}
     command = [sys.executable, "-c", program, str(home.path)]

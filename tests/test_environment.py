@@ -13,8 +13,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S
-from txstore.config import environment
-from txstore.config.home import PROJECT, Home
+from txstore.server.config import environment
+from txstore.server.config.home import PROJECT, Home
 
 SECRET = "hush-hush"
 

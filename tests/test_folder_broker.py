@@ -14,8 +14,8 @@ import pytest
 
 from tests.support.broker import connection
 from tests.support.waiting import TIMEOUT_S
-from txstore.config.home import PROJECT
-from txstore.worker import folder_broker
+from txstore.server.config.home import PROJECT
+from txstore.server.worker import folder_broker
 
 WRITER = """
 import sys, time

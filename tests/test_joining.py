@@ -16,12 +16,12 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from nodes.__main__ import named_in
-from nodes.errors import Unavailable
 from tests.support.cluster import free_ports
 from tests.support.fake_api import FakeCluster, changing
-from txstore import store
-from txstore.config.home import PROJECT, Home, HomeError, Shape
-from txstore.machine import up
+from txstore.errors import Unavailable
+from txstore.server import store
+from txstore.server.config.home import PROJECT, Home, HomeError, Shape
+from txstore.server.launcher import up
 
 FOUNDERS = {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)}
 

@@ -10,7 +10,7 @@ from packaging.requirements import Requirement
 
 from tests.support.tidy import ROOT
 from txstore.apps import check_settings
-from txstore.client import cluster
+from txstore.client.django_settings import cluster
 
 
 def test_each_pin_of_the_product_fits_its_range_and_no_range_lacks_a_pin() -> None:

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
 from txstore.celery import app
-from txstore.worker.scheduler import Scheduler
+from txstore.server.worker.scheduler import Scheduler
 
 pytestmark = pytest.mark.django_db
 HOUR_S = 3_600

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from txstore.config.secret_files import NAMES, with_files
+from txstore.server.config.secret_files import NAMES, with_files
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.tidy import ROOT
-from txstore.machine.install import Progress
-from txstore.machine.steps import CLEAR, LOG_EVERY_S, Steps
+from txstore.server.launcher.install import Progress
+from txstore.server.launcher.steps import CLEAR, LOG_EVERY_S, Steps
 
 
 class Terminal(io.StringIO):
@@ -75,7 +75,7 @@ def test_progress_counts_downloaded_and_installed_packages(tmp_path: Path) -> No
 
 def test_a_failed_installation_says_why(tmp_path: Path) -> None:
     (tmp_path / "requirements.txt").write_text("txstore-no-such-package==1\n")
-    command = [sys.executable, "-m", "txstore.machine.install", str(tmp_path / "requirements.txt")]
+    command = [sys.executable, "-m", "txstore.server.launcher.install", str(tmp_path / "requirements.txt")]
     offline = {**os.environ, "PIP_NO_INDEX": "1"}
     failed = subprocess.run(command, cwd=ROOT, env=offline, capture_output=True, text=True, check=False)
     assert failed.returncode == 1

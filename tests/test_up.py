@@ -14,9 +14,9 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from tests.support.up import ports
-from txstore.config.home import Home, HomeError, Shape
-from txstore.machine import up
-from txstore.machine.steps import Steps
+from txstore.server.config.home import Home, HomeError, Shape
+from txstore.server.launcher import up
+from txstore.server.launcher.steps import Steps
 
 
 @pytest.fixture

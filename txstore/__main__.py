@@ -11,8 +11,8 @@ import sys
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line
 
-from nodes.version import VERSION
-from txstore.config.home import HomeError
+from txstore.server.config.home import HomeError
+from txstore.version import VERSION
 
 OWN = ("nodes", "txstore", "monitoring")
 

@@ -12,7 +12,7 @@ from django.apps import AppConfig
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
-from txstore.client import cluster
+from txstore.client.django_settings import cluster
 
 
 class ClientConfig(AppConfig):
@@ -29,7 +29,9 @@ class ServerConfig(AppConfig):
     """Only `txstore/settings.py` installs this app."""
 
     default = False
-    name = "txstore"
+    name = "txstore.server"
+    label = "txstore"
+    verbose_name = "Txstore"
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

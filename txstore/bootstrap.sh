@@ -56,7 +56,7 @@ make_venv() {
     fi
     # The stamp is written last: an installation that broke off is taken up again.
     if ! wanted_state | cmp -s - .venv/installed; then
-        .venv/bin/python -m txstore.machine.install requirements.txt
+        .venv/bin/python -m txstore.server.launcher.install requirements.txt
         wanted_state >.venv/installed
     fi
 }

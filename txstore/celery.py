@@ -17,12 +17,20 @@ os.environ.setdefault("CELERY_SKIP_CHECKS", "1")
 
 app = Celery("txstore")
 app.config_from_object("django.conf:settings", namespace="CELERY")
-app.autodiscover_tasks(["monitoring", "txstore.operations", "txstore.backups", "txstore.services", "txstore.mapreduce"])
+app.autodiscover_tasks(
+    [
+        "monitoring",
+        "txstore.server.operations",
+        "txstore.server.backups",
+        "txstore.server.services",
+        "txstore.mapreduce",
+    ]
+)
 
 
 @worker_init.connect
 def wait_for_database(**_: Any) -> None:
     """Waits for the migrations. The import is local because it needs Django to be set up."""
-    from txstore.machine.database import wait_until_migrated
+    from txstore.server.launcher.database import wait_until_migrated
 
     wait_until_migrated()

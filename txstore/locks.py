@@ -19,11 +19,11 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from django.http import HttpRequest, JsonResponse
 
-from nodes.client import Lock
-from nodes.errors import LockLost, LockNotAvailable
 from txstore import transactional
-from txstore.client import cluster
+from txstore.client import Lock
 from txstore.client.blocks import refuse_late
+from txstore.client.django_settings import cluster
+from txstore.errors import LockLost, LockNotAvailable
 
 P = ParamSpec("P")
 T = TypeVar("T")

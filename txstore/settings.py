@@ -1,22 +1,22 @@
-"""Django's settings. Machine-specific values come from the home (`txstore/config/home.py`) and the environment.
+"""Django's settings. Machine-specific values come from the home (`txstore/server/config/home.py`) and the environment.
 
-Django's database holds only users, sessions and monitoring data. The store is reached through `nodes.client`.
+Django's database holds only users, sessions and monitoring data. The store is reached through `txstore.client`.
 """
 
 from __future__ import annotations
 
 import os
 
-from nodes.limits import MAX_MESSAGE_BYTES
-from txstore.config import environment, headers
-from txstore.config.api_settings import CACHES as CACHES
-from txstore.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
-from txstore.config.api_settings import REST_KNOX as REST_KNOX
-from txstore.config.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
-from txstore.config.home import PROJECT, TEMPLATES, Home
-from txstore.config.secret_files import with_files
-from txstore.config.theme import UNFOLD as UNFOLD
-from txstore.web.limits import limits_from
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.server.config import environment, headers
+from txstore.server.config.api_settings import CACHES as CACHES
+from txstore.server.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
+from txstore.server.config.api_settings import REST_KNOX as REST_KNOX
+from txstore.server.config.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
+from txstore.server.config.home import PROJECT, TEMPLATES, Home
+from txstore.server.config.secret_files import with_files
+from txstore.server.config.theme import UNFOLD as UNFOLD
+from txstore.server.web.limits import limits_from
 
 HOME = Home.from_env()
 environment.refuse_addresses(HOME.nodes_at)
@@ -44,27 +44,27 @@ INSTALLED_APPS = [
     "drf_spectacular_sidecar",
     "django_celery_beat",
     "monitoring",
-    "txstore.databases",
+    "txstore.server.databases",
     "txstore.feeds",
     "txstore.apps.ServerConfig",
 ]
 
 MIDDLEWARE = [
-    "txstore.tracing.switch.middleware",
+    "txstore.server.tracing.switch.middleware",
     "django.middleware.security.SecurityMiddleware",
-    "txstore.web.middleware.Policies",
+    "txstore.server.web.middleware.Policies",
     "whitenoise.middleware.WhiteNoiseMiddleware",
-    "txstore.web.middleware.Sessions",
+    "txstore.server.web.middleware.Sessions",
     "django.middleware.common.CommonMiddleware",
-    "txstore.web.middleware.Csrf",
-    "txstore.web.middleware.Users",
-    "txstore.web.middleware.Messages",
-    "txstore.web.middleware.BadQueries",
+    "txstore.server.web.middleware.Csrf",
+    "txstore.server.web.middleware.Users",
+    "txstore.server.web.middleware.Messages",
+    "txstore.server.web.middleware.BadQueries",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
 ]
 
-ROOT_URLCONF = "txstore.urls"
-WSGI_APPLICATION = "txstore.wsgi.application"
+ROOT_URLCONF = "txstore.server.urls"
+WSGI_APPLICATION = "txstore.server.wsgi.application"
 
 TEMPLATES = [
     {
@@ -84,7 +84,7 @@ TEMPLATES = [
 DATABASES = {"default": environment.database(ENVIRONMENT, HOME)}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-PASSWORD_HASHERS = ["txstore.accounts.hashing.Hasher"]
+PASSWORD_HASHERS = ["txstore.server.accounts.hashing.Hasher"]
 AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.MinimumLengthValidator"},
     {"NAME": "django.contrib.auth.password_validation.CommonPasswordValidator"},
@@ -98,7 +98,7 @@ USE_TZ = True
 # Static files are served out of the installed packages: nothing has to be collected before the first start.
 STATIC_URL = "static/"
 WHITENOISE_USE_FINDERS = True
-STATICFILES_DIRS = [PROJECT / "txstore" / "vendor"]  # overrides files of the same name in packages
+STATICFILES_DIRS = [PROJECT / "txstore" / "server" / "vendor"]  # overrides files of the same name in packages
 
 CONTENT_SECURITY_POLICY = headers.POLICY
 
@@ -111,10 +111,10 @@ BACKUPS = environment.backups(os.environ)
 
 # The monitoring app reaches the cluster, the registered databases, the backups, the servers and the receivers of
 # alerts through these settings.
-STORE_CLIENT = "txstore.store.cluster"
-DATABASE_CONDITIONS = "txstore.databases.condition.conditions"
-BACKUP_CONDITION = "txstore.backups.schedule.condition"
-SERVER_PROBES = "txstore.worker.probes.probe_servers"
+STORE_CLIENT = "txstore.server.store.cluster"
+DATABASE_CONDITIONS = "txstore.server.databases.condition.conditions"
+BACKUP_CONDITION = "txstore.server.backups.schedule.condition"
+SERVER_PROBES = "txstore.server.worker.probes.probe_servers"
 SERVERS = environment.servers(ENVIRONMENT)
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
 ALERTMANAGER_URL = environment.alertmanager_url(ENVIRONMENT)
@@ -128,11 +128,11 @@ CELERY_BROKER_TRANSPORT = _broker.get("transport")
 CELERY_BROKER_TRANSPORT_OPTIONS = _broker["transport_options"]
 CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None
-CELERY_BEAT_SCHEDULER = "txstore.worker.scheduler:ElectedScheduler"
+CELERY_BEAT_SCHEDULER = "txstore.server.worker.scheduler:ElectedScheduler"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 2
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_RESULT_EXPIRES = None
-CELERY_WORKER_CONSUMER = "txstore.worker.consumer:Consumer"
+CELERY_WORKER_CONSUMER = "txstore.server.worker.consumer:Consumer"
 CELERY_WORKER_REDIRECT_STDOUTS = False
 
 # Only failures with a traceback are logged. A wrong or throttled request is not a problem of the server.

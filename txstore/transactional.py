@@ -12,7 +12,7 @@ but raises a conflict instead of retrying.
 
 *Invariants*: the work of a nested function that raised is never committed. If it cannot be undone, the outermost
 function fails. A commit with an unknown outcome is looked up, and never blindly repeated.
-*Left out*: coroutine functions, which use `nodes.client.aio`.
+*Left out*: coroutine functions, which use `txstore.client.aio`.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import ParamSpec, TypeVar, overload
 
-from nodes.client import Lock, Transaction
-from nodes.errors import StoreError
-from txstore.client import cluster
+from txstore.client import Lock, Transaction
 from txstore.client.blocks import Blocks
+from txstore.client.django_settings import cluster
+from txstore.errors import StoreError
 
 logger = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ import grpc
 import psycopg
 from kazoo.client import KazooClient
 
-from nodes.client import Cluster
 from tests.support.cluster import HOST, free_ports
 from tests.support.processes import tied_to_us
+from txstore.client import Cluster
 
 START_S = 60.0
 WRITERS, WRITES_A_SECOND, KEYS = 4, 200, 100

@@ -24,7 +24,7 @@ from monitoring.checks.verdicts import FAIL, WARN
 ORIGIN = "txstore"
 VALID = timedelta(minutes=2)  # Alertmanager resolves an alert that is not sent again within this time.
 UNCONFIRMED = timedelta(hours=13)  # Its webhook repeats a firing alert every four hours by default.
-MOST_RECEIVED = 1_000
+MAX_RECEIVED = 1_000
 
 
 def due(muting: Muting, now: datetime) -> list[Alert]:
@@ -67,12 +67,12 @@ class Report(Struct):
 
 
 def receive(report: Report, now: datetime) -> None:
-    """Stores a report; a repeated one changes nothing. Only the MOST_RECEIVED newest alerts are kept."""
+    """Stores a report; a repeated one changes nothing. Only the MAX_RECEIVED newest alerts are kept."""
     with transaction.atomic():
         for each in report.alerts:
             if each.labels.get("origin") != ORIGIN:
                 _store(each, now)
-        surplus = Alert.objects.exclude(fingerprint="").order_by("state", "-id")[MOST_RECEIVED:]
+        surplus = Alert.objects.exclude(fingerprint="").order_by("state", "-id")[MAX_RECEIVED:]
         Alert.objects.filter(pk__in=list(surplus.values_list("pk", flat=True))).delete()
 
 

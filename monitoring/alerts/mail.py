@@ -21,7 +21,7 @@ GROUP_WAIT = timedelta(seconds=10)  # so that the alerts of one fault share a ma
 PAUSE = timedelta(minutes=1)
 REMINDER = timedelta(hours=4)
 TOO_OLD = timedelta(days=1)
-MOST_LISTED = 50
+MAX_LISTED = 50
 
 
 def due(muting: Muting, now: datetime) -> list[Alert]:
@@ -50,7 +50,7 @@ def send(alerts: Sequence[Alert], now: datetime) -> None:
     """Sends one mail about the alerts. Raises NotTold if the mail server does not accept it."""
     more = f" (and {len(alerts) - 1} more)" if len(alerts) > 1 else ""
     subject = " ".join(f"[txstore] {alerts[0].status.upper()} {alerts[0]}{more}".split())
-    body = "\n\n".join([*map(_paragraph, alerts[:MOST_LISTED]), f"All alerts: {settings.PUBLIC_URL}/admin/alerts/\n"])
+    body = "\n\n".join([*map(_paragraph, alerts[:MAX_LISTED]), f"All alerts: {settings.PUBLIC_URL}/admin/alerts/\n"])
     try:
         send_mail(subject, body, None, settings.MAIL_TO)
     except OSError as error:  # The errors of smtplib are among them.

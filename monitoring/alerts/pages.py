@@ -17,7 +17,7 @@ from monitoring.checks.verdicts import FAIL, WARN
 from monitoring.history import anomalies
 
 KINDS = {FAIL: "bad", WARN: "busy", PENDING: "none", RESOLVED: "good"}
-MOST_OPEN, MOST_RESOLVED = 200, 30
+MAX_OPEN, MAX_RESOLVED = 200, 30
 BEFORE_S, AFTER_S = 30 * 60, 5 * 60  # around the beginning of an alert, in which unusual values are listed
 
 
@@ -25,10 +25,10 @@ def overview() -> dict[str, Any]:
     """Returns the verdict, the alerts in sections with the worst first, the silences, and the receivers."""
     muting, active = Muting(timezone.now()), Alert.objects.open().order_by("severity", "id")
     sections = {
-        "Firing": active.own().filter(state=FIRING)[:MOST_OPEN],
-        "Pending": active.filter(state=PENDING)[:MOST_OPEN],
-        "Reported by Alertmanager": active.exclude(fingerprint="")[:MOST_OPEN],
-        "Recently resolved": Alert.objects.filter(state=RESOLVED).order_by("-changed_at")[:MOST_RESOLVED],
+        "Firing": active.own().filter(state=FIRING)[:MAX_OPEN],
+        "Pending": active.filter(state=PENDING)[:MAX_OPEN],
+        "Reported by Alertmanager": active.exclude(fingerprint="")[:MAX_OPEN],
+        "Recently resolved": Alert.objects.filter(state=RESOLVED).order_by("-changed_at")[:MAX_RESOLVED],
     }
     receivers = list(dispatch.configured())
     return {

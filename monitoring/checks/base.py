@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields
 from typing import Any, ClassVar
 
 from monitoring.checks.verdicts import OK, UNKNOWN, Sample, Standing
-from nodes.ids import node_name
+from txstore.protocol.ids import node_name
 
 CLUSTER = "cluster"
 MIB = 1 << 20

@@ -16,10 +16,10 @@ from typing import Any
 
 from monitoring.checks.rules import Trial
 from monitoring.checks.verdicts import FAIL, OK
-from nodes.client import Cluster
-from nodes.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
-from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement
-from nodes.workload import CANARY_TABLE, MAKE_CANARY
+from txstore.client import Cluster
+from txstore.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
+from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
+from txstore.protocol.workload import CANARY_TABLE, MAKE_CANARY
 
 TABLE = CANARY_TABLE
 ROWS = 8

@@ -25,9 +25,9 @@ from monitoring.checks.verdicts import FAIL
 from monitoring.invariants.status import samples as invariants
 from monitoring.metrics import recent
 from monitoring.metrics.shared import Shared
-from nodes.client import Cluster
-from nodes.errors import StoreError
-from nodes.metrics.samples import Sample
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.protocol.samples import Sample
 
 STATUS_S = 3.0
 FRESH_S = 0.5

@@ -21,14 +21,14 @@ SPANS = {
     "14d": ("14 days", 14 * DAY),
 }
 WIDTHS = {STEP: "5 seconds", MINUTE: "one minute", TEN_MINUTES: "ten minutes", HOUR: "one hour"}
-MOST_POINTS, MOST_LINES = 360, 8
+MAX_POINTS, MAX_LINES = 360, 8
 
 
 def charts(span: str, until_s: int) -> dict[str, Any]:
     """Returns all charts for the span that ends at `until_s`, in the finest resolution that fits and is still kept."""
     span_s = SPANS[span][1]
     since_s = until_s - span_s
-    fitting = (width_s for width_s in WIDTHS if span_s <= MOST_POINTS * width_s)
+    fitting = (width_s for width_s in WIDTHS if span_s <= MAX_POINTS * width_s)
     width_s = next((width_s for width_s in fitting if not store.is_thinned(width_s, since_s)), HOUR)
     since_s -= since_s % width_s
     periods = _with_gaps(store.read(width_s, since_s, until_s + 1), width_s)
@@ -75,7 +75,7 @@ def _chart(name: str, names: list[str], periods: dict[int, Period], marks: dict[
             "highs": [period.highs.get(each) for period in periods.values()],
             "unusual": sorted(marks[each]),
         }
-        for each in sorted(own[:MOST_LINES])
+        for each in sorted(own[:MAX_LINES])
     ]
     return {"name": name, "title": chart.title, "unit": chart.unit, "lines": lines, "left_out": len(own) - len(lines)}
 

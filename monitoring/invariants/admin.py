@@ -17,10 +17,10 @@ from monitoring.guarded_admin import GuardedAdmin
 from monitoring.invariants import expectation, status
 from monitoring.invariants.models import Invariant, Violation
 from monitoring.invariants.snapshots import QUERY_FAULTS, Snapshots
-from nodes import ids
-from nodes.errors import StoreError
+from txstore.errors import StoreError
+from txstore.protocol import ids
 
-MOST_INVARIANTS, VIOLATIONS_SHOWN = 100, 5
+MAX_INVARIANTS, VIOLATIONS_SHOWN = 100, 5
 TRIAL_MS = 500  # the admin holds a transaction of Django's database meanwhile
 STATES = {OK: "holds", UNKNOWN: "new", WARN: "not checked", FAIL: "broken"}
 
@@ -45,8 +45,8 @@ class InvariantForm(forms.ModelForm):
         return query
 
     def clean(self) -> Any:
-        if self.instance.pk is None and Invariant.objects.count() >= MOST_INVARIANTS:
-            raise forms.ValidationError(f"There can be at most {MOST_INVARIANTS} invariants. Delete one first.")
+        if self.instance.pk is None and Invariant.objects.count() >= MAX_INVARIANTS:
+            raise forms.ValidationError(f"There can be at most {MAX_INVARIANTS} invariants. Delete one first.")
         return super().clean()
 
 

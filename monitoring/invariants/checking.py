@@ -19,11 +19,11 @@ from monitoring.checks import collect
 from monitoring.invariants.models import Invariant, Violation
 from monitoring.invariants.search import Found, search
 from monitoring.invariants.snapshots import Reading, Snapshots
-from nodes import ids
-from nodes.errors import StoreError
+from txstore.errors import StoreError
+from txstore.protocol import ids
 
 EARLY_S = 1.0  # beat's ticks vary a little, and a check that is almost due should not wait for the next one
-SAMPLING_S, FEWEST_SNAPSHOTS, MOST_SNAPSHOTS = 10.0, 4, 200
+SAMPLING_S, FEWEST_SNAPSHOTS, MAX_SNAPSHOTS = 10.0, 4, 200
 VIOLATIONS_KEPT = 20  # for each invariant
 
 logger = logging.getLogger(__name__)
@@ -98,7 +98,7 @@ def _search(violation: Violation) -> dict[str, Any]:
     past = Snapshots(collect.cluster(), violation.query, violation.expected)
     began = time.monotonic()
     past.at(violation.broken_ts)
-    affordable = int(SAMPLING_S / max(time.monotonic() - began, SAMPLING_S / MOST_SNAPSHOTS))
+    affordable = int(SAMPLING_S / max(time.monotonic() - began, SAMPLING_S / MAX_SNAPSHOTS))
     found = search(past, violation.held_ts, violation.broken_ts, most=max(FEWEST_SNAPSHOTS, affordable))
     return {"conclusion": conclusion(found, violation.held_ts), "breaks": [_evidence(past, ts) for ts in found.breaks]}
 

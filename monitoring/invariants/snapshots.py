@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from monitoring.invariants import expectation
-from nodes.client import Cluster
-from nodes.errors import BadRequest, SnapshotTooOld, TooLarge
-from nodes.json_values import result_to_json
-from nodes.requests import Commits, Request, Statement
+from txstore.client import Cluster
+from txstore.errors import BadRequest, SnapshotTooOld, TooLarge
+from txstore.protocol.json_values import result_to_json
+from txstore.protocol.requests import Commits, Request, Statement
 
 QUERY_MS = 10_000
 PAGES_LISTED = 1_000  # half a million outcomes; a search that would need more reads evenly spaced snapshots instead

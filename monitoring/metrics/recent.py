@@ -17,7 +17,7 @@ from django.utils import timezone
 
 from monitoring.metrics.window import Window
 from monitoring.models import Scrape
-from nodes.metrics.samples import Sample
+from txstore.protocol.samples import Sample
 
 EVERY_S = 5
 KEPT_S = 16 * 60

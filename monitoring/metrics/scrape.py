@@ -17,8 +17,8 @@ from monitoring.checks.rules import CLUSTER, Sight
 from monitoring.checks.verdicts import SEVERITY
 from monitoring.models import SignOfLife
 from monitoring.workload import metrics as workload
-from nodes.ids import node_name
-from nodes.metrics.samples import Sample, sample
+from txstore.protocol.ids import node_name
+from txstore.protocol.samples import Sample, sample
 
 
 def of_cluster() -> list[Sample]:

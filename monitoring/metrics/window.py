@@ -15,7 +15,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from nodes.metrics.samples import Labels, Sample
+from txstore.protocol.samples import Labels, Sample
 
 Found = dict[Labels, float]
 STARTS = "txstore_node_starts_total"

@@ -16,9 +16,9 @@ from monitoring.selfcheck.checker.history import INSERT, SCAN, Operation
 from monitoring.selfcheck.scratch import Place, Scratch, Supply
 from monitoring.selfcheck.session import Session
 from monitoring.selfcheck.workloads import Workload
-from nodes.requests import Result, Statement
+from txstore.protocol.requests import Result, Statement
 
-ACCOUNTS, START, MOST_MOVED = 4, 100, 30
+ACCOUNTS, START, MAX_MOVED = 4, 100, 30
 
 
 class Transfer(NamedTuple):
@@ -119,7 +119,7 @@ class Bank(Workload):
 
     def _transfer(self, session: Session, book: int) -> list[tuple[Operation | None, Statement]]:
         accounts, ledger = self.scratch.name("accounts"), self.scratch.name("ledger")
-        number, source, target, amount = Transfer.draw(session.value(), range(ACCOUNTS), session.rng, MOST_MOVED)
+        number, source, target, amount = Transfer.draw(session.value(), range(ACCOUNTS), session.rng, MAX_MOVED)
         add = f"UPDATE {accounts} SET balance = balance + $1 WHERE book = $2 AND id = $3"
         record = f"INSERT INTO {ledger} (book, id, source, target, amount) VALUES ($1, $2, $3, $4, $5)"
         return [

@@ -10,7 +10,7 @@ from monitoring.selfcheck.checker.history import INSERT, SCAN, Operation
 from monitoring.selfcheck.scratch import Place, Scratch, Supply
 from monitoring.selfcheck.session import Session
 from monitoring.selfcheck.workloads import OfSets
-from nodes.requests import Statement
+from txstore.protocol.requests import Statement
 
 
 class Unique(OfSets):

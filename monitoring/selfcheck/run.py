@@ -31,8 +31,8 @@ from monitoring.selfcheck.workloads import (
     Workload,
     WriteSkew,
 )
-from nodes.client import Cluster
-from nodes.errors import StoreError
+from txstore.client import Cluster
+from txstore.errors import StoreError
 
 WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
@@ -40,8 +40,8 @@ WORKLOADS: dict[str, type[Workload]] = {
 }
 OUTCOMES = (HAPPENED, DID_NOT_HAPPEN, MAY_HAVE_HAPPENED)
 LOOK_S, PAUSE_S, PROGRESS_EVERY_S = 30.0, 0.05, 0.5
-MOST_ANOMALIES = 20
-MOST_S, MOST_CLIENTS = 3600, 32
+MAX_ANOMALIES = 20
+MAX_S, MAX_CLIENTS = 3600, 32
 
 Progress = Callable[[float, int], None]
 """Receives (elapsed seconds, transactions begun so far) while the workloads run."""
@@ -60,10 +60,10 @@ class Wishes:
     workloads: Sequence[str] = tuple(WORKLOADS)
 
     def __post_init__(self) -> None:
-        if not 0 < self.seconds <= MOST_S:
-            raise ValueError(f"seconds must be above 0 and at most {MOST_S}, not {self.seconds}")
-        if not 1 <= self.clients <= MOST_CLIENTS:
-            raise ValueError(f"clients of a workload must be from 1 to {MOST_CLIENTS}, not {self.clients}")
+        if not 0 < self.seconds <= MAX_S:
+            raise ValueError(f"seconds must be above 0 and at most {MAX_S}, not {self.seconds}")
+        if not 1 <= self.clients <= MAX_CLIENTS:
+            raise ValueError(f"clients of a workload must be from 1 to {MAX_CLIENTS}, not {self.clients}")
         if unknown := [name for name in self.workloads if name not in WORKLOADS]:
             raise ValueError(f"no workload is called {unknown[0]!r}; there are {', '.join(WORKLOADS)}")
         if not self.workloads or len(set(self.workloads)) < len(self.workloads):
@@ -128,7 +128,7 @@ class Player:
         anomalies = [*check(history).anomalies, *self.workload.broken()]
         if anomalies:
             names = ", ".join(sorted({anomaly.name for anomaly in anomalies}))
-            return found(FAIL, names, anomalies[:MOST_ANOMALIES])
+            return found(FAIL, names, anomalies[:MAX_ANOMALIES])
         return found(OK, "no anomaly")
 
 

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from monitoring.selfcheck.checker.history import APPEND, INSERT, LIST, SCAN, VALUE, WRITE, Operation
-from nodes.client import Cluster
-from nodes.errors import StoreError
-from nodes.requests import Result, Statement
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.protocol.requests import Result, Statement
 
 PREFIX, KEPT_S = "txstore_selfcheck_", 86_400
 NAME = re.compile(rf"{PREFIX}([0-9a-f]{{8}})[0-9a-f]{{4}}_\w+")

@@ -16,10 +16,10 @@ from typing import Any
 
 from monitoring.selfcheck.checker.history import NOT_TOLD, WRITES, Operation, Transaction
 from monitoring.selfcheck.scratch import Scratch, read
-from nodes.client import Cluster
-from nodes.client import Transaction as Interactive
-from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, BadRequest, StoreError
-from nodes.requests import ABORTED, COMMITTED, Result, Statement
+from txstore.client import Cluster
+from txstore.client import Transaction as Interactive
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, BadRequest, StoreError
+from txstore.protocol.requests import ABORTED, COMMITTED, Result, Statement
 
 CALL_S = 5.0
 

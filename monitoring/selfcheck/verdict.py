@@ -21,8 +21,8 @@ from monitoring.checks.verdicts import FAIL, UNKNOWN
 from monitoring.models import Flip, SelfCheck
 from monitoring.selfcheck import standing
 from monitoring.selfcheck.run import WORKLOADS, Finding, Progress, Wishes, run, say_nothing
-from nodes.client import Cluster
-from nodes.errors import StoreError
+from txstore.client import Cluster
+from txstore.errors import StoreError
 
 KEPT = timedelta(days=365)
 logger = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from django import template
 
 from monitoring import charts
 from monitoring.transactions import short
-from nodes.workload import is_transaction
+from txstore.protocol.workload import is_transaction
 
 register = template.Library()
 register.filter("age", charts.age_text)

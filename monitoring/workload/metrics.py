@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from monitoring.workload import ranking
 from monitoring.workload.models import MINUTE
 from monitoring.workload.record import start_of
-from nodes.metrics.samples import Sample, sample
+from txstore.protocol.samples import Sample, sample
 
 MOST = 20
 COPIED_WITHIN = timedelta(seconds=25)

@@ -1,4 +1,4 @@
-"""The statistics of all nodes, added up by minute and by hour. The fields are those of nodes/workload.py."""
+"""The statistics of all nodes, added up by minute and by hour. The fields are those of txstore/protocol/workload.py."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from monitoring.workload.models import HOUR, KEPT, MINUTE, KeyUsage, ShardUsage, StatementUsage, Usage
 from monitoring.workload.record import start_of
-from nodes.workload import TableSize
+from txstore.protocol.workload import TableSize
 
 BY_MINUTE = timedelta(hours=3)  # longer periods are read by the hour
 ORDERS = {

@@ -1,6 +1,6 @@
 """Copies the nodes' statistics into Django's database.
 
-*Invariants*: each period counts once, however many workers copy it. A minute or an hour has at most MOST_ROWS rows.
+*Invariants*: each period counts once, however many workers copy it. A minute or an hour has at most MAX_ROWS rows.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from django.db import transaction
 from msgspec.structs import asdict
 
 from monitoring.workload.models import KEPT, KeyUsage, ShardUsage, StatementUsage, Usage, UsageCursor
-from nodes.client import Cluster
-from nodes.workload import OTHER_STATEMENTS, Period
+from txstore.client import Cluster
+from txstore.protocol.workload import OTHER_STATEMENTS, Period
 
-MOST_ROWS = 500
+MAX_ROWS = 500
 PARTS = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
 WEIGHTS = {
     StatementUsage: lambda row: float("inf") if row.text == OTHER_STATEMENTS else row.total_s,
@@ -67,4 +67,4 @@ def _add(model: type[Usage], span_s: int, at: datetime, counted: Iterable[dict[s
             before = getattr(row, field)
             setattr(row, field, max(before, value) if field == "longest_s" else before + value)
     stored.delete()
-    model.objects.bulk_create(sorted(rows.values(), key=WEIGHTS[model], reverse=True)[:MOST_ROWS])
+    model.objects.bulk_create(sorted(rows.values(), key=WEIGHTS[model], reverse=True)[:MAX_ROWS])

@@ -9,8 +9,8 @@ from django.contrib.auth import get_user_model
 
 from monitoring.checks import collect
 from monitoring.metrics.shared import Shared
-from nodes import ids
-from nodes.workload import Locks, Workload, owner_of
+from txstore.protocol import ids
+from txstore.protocol.workload import Locks, Workload, owner_of
 
 FRESH_S = 0.5  # all viewers share one question to the nodes
 WAITING, UNLISTED = "waiting for a lock", "holding locks"

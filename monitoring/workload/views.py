@@ -15,7 +15,7 @@ from monitoring.checks import collect
 from monitoring.metrics.shared import Shared
 from monitoring.views import page, part, whole
 from monitoring.workload import ranking, running
-from nodes.errors import StoreError
+from txstore.errors import StoreError
 
 MINUTES = {5: "5 minutes", 60: "1 hour", 360: "6 hours", 1_440: "1 day", 10_080: "7 days", 20_160: "14 days"}
 SANE = [MinValueValidator(datetime(2000, 1, 1, tzinfo=UTC)), MaxValueValidator(datetime(3000, 1, 1, tzinfo=UTC))]

@@ -22,8 +22,8 @@ import msgspec
 
 from nodes.core.digests import Digest, TablePart
 from nodes.core.membership import Configuration, Members
-from nodes.errors import ErrorInfo, Unavailable
 from nodes.sql.schema import Ddl, Fragment, Image, Lifetime, ShardRows, TableDef
+from txstore.errors import ErrorInfo, Unavailable
 
 
 class StoreBlocked(Unavailable):

@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from nodes.core.membership import NodeFacts, Roster, facts_of
-from nodes.ids import node_name
+from txstore.protocol.ids import node_name
 
 REPEAT_TICKS = 4
 

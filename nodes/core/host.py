@@ -13,7 +13,7 @@ from nodes.constants import Constants
 from nodes.core.engine import Store
 from nodes.core.entry import Entry
 from nodes.core.work import Then, Work
-from nodes.errors import ErrorInfo
+from txstore.errors import ErrorInfo
 
 GATEWAY = "gateway"
 

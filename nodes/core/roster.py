@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.core.membership import Members, NodeFacts, facts_of, with_learner
-from nodes.errors import BadRequest, NotFound
-from nodes.ids import MAX_NODE, node_name
+from txstore.errors import BadRequest, NotFound
+from txstore.protocol.ids import MAX_NODE, node_name
 
 ADD, REMOVE, REPLACE = "add", "remove", "replace"
 ACTIONS = (ADD, REMOVE, REPLACE)

@@ -12,9 +12,9 @@ import msgspec
 
 from nodes.core.engine import Evaluation, Evaluator
 from nodes.core.txn.evaluated import bytes_of, over_reply, over_step
-from nodes.errors import StoreError, TooLarge, Unavailable
 from nodes.sql.schema import Fragment, Image, ShardRows
 from nodes.sql.sizes import SAFE_BYTES, check_row
+from txstore.errors import StoreError, TooLarge, Unavailable
 
 Then = Callable[[Any, StoreError | None], None]
 """This callback receives the answer or an error."""

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from nodes.core.txn.messages import Held
 from nodes.core.txn.session import OPEN, OVER, Session
-from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.follower_reads import Wanted
 from nodes.gateway.statements import Rows, StalePlan
@@ -17,6 +16,7 @@ from nodes.reports.trace import Record
 from nodes.sql.gather.constraints import Check, merged
 from nodes.sql.gather.reads import Parts
 from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 
 if TYPE_CHECKING:
     from nodes.gateway.reads import Reads

@@ -14,10 +14,10 @@ import re
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from nodes import ids
 from nodes.core.oracle import at_ms
-from nodes.errors import BadRequest
-from nodes.requests import Request
+from txstore.errors import BadRequest
+from txstore.protocol import ids
+from txstore.protocol.requests import Request
 
 MAX_CHARACTERS = 64
 MAX_TIMESTAMP = 2**63 - 1

@@ -11,18 +11,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from nodes import ids
 from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.ages import DATED_AFTER_TICKS, dated, is_dated
 from nodes.core.txn.attempt import Aborted, Attempt, Unknown, Unsent
 from nodes.core.txn.messages import TOO_LATE, Decided, Finished, NotHome, Refused, Voted, Wound
 from nodes.core.txn.session import Session
-from nodes.errors import OutcomeUnknown, StoreError, Unavailable
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.refusals import UNANSWERED, cause_of, error_of
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future
+from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
 
 HOME = "c1"  # decides transactions over several shards; it also has the oracle, which saves a message
 DRAW_AGAIN_TICKS = 10

@@ -10,7 +10,6 @@ import msgspec
 
 from nodes.core.txn.evaluated import MAX_BYTES
 from nodes.core.txn.session import OVER
-from nodes.errors import LockLost, StoreError, TooLarge
 from nodes.gateway import explain
 from nodes.gateway.access import Access, Steps
 from nodes.gateway.gathering import Gathering
@@ -19,9 +18,10 @@ from nodes.gateway.refusals import table_changed
 from nodes.gateway.services import Services
 from nodes.gateway.shard_reads import OUT_OF_MEMORY, IndexUseless, ShardReads
 from nodes.gateway.statements import StalePlan, parts_of
-from nodes.helpers.tasks import results_too_large
-from nodes.requests import Result, Results, Statement
 from nodes.sql.bound import Bound
+from nodes.workers.tasks import results_too_large
+from txstore.errors import LockLost, StoreError, TooLarge
+from txstore.protocol.requests import Result, Results, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 

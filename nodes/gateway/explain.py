@@ -9,11 +9,11 @@ import msgspec
 
 from nodes.gateway.shard_reads import ShardReads
 from nodes.gateway.statements import decoded, parts_of
-from nodes.requests import Result
 from nodes.sql.bound import EXPLAINED, Bound
 from nodes.sql.schema import Fragment
+from txstore.protocol.requests import Result
 
-MOST_LINES, MOST_CHARACTERS = 500, 300
+MAX_LINES, MAX_CHARACTERS = 500, 300
 
 
 def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
@@ -26,7 +26,7 @@ def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
             count = sum(piece.found for piece in pieces if piece.shard == shard)
             lines.append(f"  {shard}: {'; '.join(map(_asked, fragments))} (rows={count})")
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
-    return _result([*lines[:MOST_LINES], "PostgreSQL evaluates the gathered rows", *(f"  {line}" for (line,) in rows)])
+    return _result([*lines[:MAX_LINES], "PostgreSQL evaluates the gathered rows", *(f"  {line}" for (line,) in rows)])
 
 
 async def direct(reads: ShardReads, bound: Bound) -> Result:
@@ -51,7 +51,7 @@ def _asked(fragment: Fragment) -> str:
 
 
 def _short(sql: str) -> str:
-    return sql if len(sql) <= MOST_CHARACTERS else f"{sql[:MOST_CHARACTERS]}…"
+    return sql if len(sql) <= MAX_CHARACTERS else f"{sql[:MAX_CHARACTERS]}…"
 
 
 def _result(lines: list[str]) -> Result:

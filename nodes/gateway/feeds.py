@@ -12,8 +12,6 @@ from collections.abc import Callable
 from typing import Any
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import BadRequest, NotFound, TooManyRequests, Unavailable, not_upgraded
-from nodes.feed import MOST_PAGE_CHANGES, Changes
 from nodes.gateway import as_of
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.catalog import Catalog
@@ -24,9 +22,11 @@ from nodes.gateway.tasks import Future, Stop, Task
 from nodes.sql import feed
 from nodes.sql.feed import Answer, MergeChanges, Position
 from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, TableDef
-from nodes.wire.protocol import AskChanges
+from txstore.errors import BadRequest, NotFound, TooManyRequests, Unavailable, not_upgraded
+from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
+from txstore.protocol.messages import AskChanges
 
-MOST_OF_ONE_USER, MOST_OF_USERS = 64, 1_024  # questions at once; a program with the cluster secret has no limit
+MAX_OF_ONE_USER, MAX_OF_USERS = 64, 1_024  # questions at once; a program with the cluster secret has no limit
 MAX_STREAMS = 12  # of one page; each takes a round
 
 
@@ -86,12 +86,12 @@ class Feeds:
     def _admit(self, question: AskChanges) -> None:
         if not self._gateway.surroundings.is_upgraded:
             raise not_upgraded("a change feed")
-        if not 1 <= question.limit <= MOST_PAGE_CHANGES:
-            raise BadRequest(f"a page has 1 to {MOST_PAGE_CHANGES} changes, not {question.limit}")
+        if not 1 <= question.limit <= MAX_PAGE_CHANGES:
+            raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {question.limit}")
         of_users = self._open.total() - self._open[0]
-        if question.user and (self._open[question.user] > MOST_OF_ONE_USER or of_users > MOST_OF_USERS):
+        if question.user and (self._open[question.user] > MAX_OF_ONE_USER or of_users > MAX_OF_USERS):
             words = f"n{self._gateway.surroundings.node} has too many open questions for changes"
-            raise TooManyRequests(f"{words}; a user may have {MOST_OF_ONE_USER}. Ask again later")
+            raise TooManyRequests(f"{words}; a user may have {MAX_OF_ONE_USER}. Ask again later")
 
     async def _table(self, name: str, position: Position | None, deadline: int) -> TableDef:
         """Returns the table from a catalog that is at least as new as the position."""

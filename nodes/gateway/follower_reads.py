@@ -26,7 +26,7 @@ from nodes.gateway.surroundings import Surroundings
 from nodes.sql.schema import Fragment
 
 WANTED_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read
-LEAST_TICKS, MOST_TICKS = 4, 40  # bounds of the polling interval, which is a quarter of the allowed staleness
+LEAST_TICKS, MAX_TICKS = 4, 40  # bounds of the polling interval, which is a quarter of the allowed staleness
 GIVEN_UP_TICKS = 20
 CLOSED_KEPT, DRAWS_KEPT = 8, 32
 
@@ -55,8 +55,8 @@ class ClosedTimestamps:
         self._closed: dict[str, deque[Closed]] = {}  # timestamps rise
         self._draws: deque[tuple[int, int]] = deque(maxlen=DRAWS_KEPT)  # (drawn_ms, ts), both rise
         self._wanted_until: dict[str, int] = {}
-        self._period = MOST_TICKS
-        self._drawn_at = -MOST_TICKS
+        self._period = MAX_TICKS
+        self._drawn_at = -MAX_TICKS
         self._is_drawing = False
 
     def find(self, shards: Iterable[str], wanted: Wanted) -> dict[str, Closed] | None:
@@ -109,7 +109,7 @@ class ClosedTimestamps:
         now = self._surroundings.now
         self._wanted_until = {shard: until for shard, until in self._wanted_until.items() if now < until}
         if not self._wanted_until:
-            self._period = MOST_TICKS
+            self._period = MAX_TICKS
         elif not self._is_drawing and now - self._drawn_at >= self._period:
             self._draw()
 

@@ -10,12 +10,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.txn.attempt import GONE
 from nodes.core.txn.messages import Deciding, Held, InDoubt, Refused
 from nodes.core.txn.session import Session
-from nodes.errors import BadRequest, StoreError, TooLarge, TooManyRequests, TransactionAborted, Unavailable, fault
 from nodes.gateway.attempts import HANDLERS, Attempts
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.feeds import Feeds
@@ -29,8 +27,10 @@ from nodes.gateway.sessions import Sessions
 from nodes.gateway.statements import Statements
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Stop, Task
-from nodes.requests import ACTIVE, MOST_STALENESS_MS, UNDECIDED, Reply, Request
 from nodes.runtime.messages import AskGateway, GatewayTells, LockWaited, Relay, Relayed
+from txstore.errors import BadRequest, StoreError, TooLarge, TooManyRequests, TransactionAborted, Unavailable, fault
+from txstore.protocol import ids
+from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, UNDECIDED, Reply, Request
 
 MAX_STATEMENTS = 1_000
 MAX_TEXT = 1_000_000  # characters of different statements
@@ -106,8 +106,8 @@ class Gateway:
             raise TooLarge(words)
         if not 1 <= request.timeout_ms <= MAX_TIMEOUT_MS:
             raise BadRequest(f"timeout_ms must lie between 1 and {MAX_TIMEOUT_MS}")
-        if not 0 <= request.max_staleness_ms <= MOST_STALENESS_MS:
-            raise BadRequest(f"max_staleness_ms must lie between 1 and {MOST_STALENESS_MS}, or be left out")
+        if not 0 <= request.max_staleness_ms <= MAX_STALENESS_MS:
+            raise BadRequest(f"max_staleness_ms must lie between 1 and {MAX_STALENESS_MS}, or be left out")
         if request.session_token < 0:
             raise BadRequest("session_token must come from a reply")
         if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_LIVE:

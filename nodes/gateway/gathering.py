@@ -16,14 +16,12 @@ from contextlib import AbstractContextManager, nullcontext
 
 import msgspec
 
-from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from nodes.gateway.access import Steps
 from nodes.gateway.sequences import Blocks
 from nodes.gateway.services import Services
 from nodes.gateway.shard_reads import Fetched, ShardReads, TablePages, too_many_rows
 from nodes.gateway.statements import StalePlan
-from nodes.limits import MAX_MESSAGE_BYTES
-from nodes.mirror.evaluation import Evaluate, Evaluated
+from nodes.postgres.evaluation import Evaluate, Evaluated
 from nodes.sql.bound import Bound, Call
 from nodes.sql.gather.constraints import Check
 from nodes.sql.gather.reads import Asker
@@ -31,6 +29,8 @@ from nodes.sql.gather.rows import Packed
 from nodes.sql.gather.steps import Compute, Locate
 from nodes.sql.plan import First, Stored
 from nodes.sql.schema import SKIP_LOCKED
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 MOST_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard

@@ -14,11 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nodes import ids
 from nodes.core.membership import Roster
 from nodes.core.roster import Order
 from nodes.core.txn.messages import CatalogIs, Changed, FateKnown, KeyKnown
-from nodes.errors import NotFound, StoreError, Unavailable
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.keyed import fate_of_key
 from nodes.gateway.ownership import PROGRAM, foreign, key_of
@@ -36,8 +34,10 @@ from nodes.gateway.questions import (
     deadline_after,
 )
 from nodes.gateway.surroundings import Surroundings
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Fate, Leadership, Nodes
 from nodes.runtime.messages import GatewayTells, LedBy, RosterIs
+from txstore.errors import NotFound, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Fate, Leadership, Nodes
 
 GATEWAY_TICKS = 20  # a connected gateway has this long to answer
 GATEWAY_SHARE = 0.25  # a fence spends at most this share of its time on the gateway, because it must reach the home

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from nodes import ids
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import KeyBinding, KeyKnown, KeyRecord
-from nodes.errors import (
+from nodes.gateway.ownership import key_of
+from txstore.errors import (
     DID_NOT_HAPPEN,
     HAPPENED,
     UNKNOWN,
@@ -24,8 +24,8 @@ from nodes.errors import (
     StoreError,
     TransactionAborted,
 )
-from nodes.gateway.ownership import key_of
-from nodes.requests import ABORTED, COMMITTED, DEFAULT_TIMES, EXPIRED, Fate, Reply, Request, Result, Results
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, DEFAULT_TIMES, EXPIRED, Fate, Reply, Request, Result, Results
 
 KEPT_BYTES = 32 << 10  # a larger result is not kept, so a repeat gets the commit without its rows
 

@@ -10,7 +10,6 @@ from nodes.core.txn import ages
 from nodes.core.txn.attempt import Aborted, Accept, Attempt, Committed, Last
 from nodes.core.txn.messages import ENDED, FAILED, TOO_LATE, WOUNDED, Refused
 from nodes.core.txn.session import Session
-from nodes.errors import StoreError, Unavailable
 from nodes.gateway.access import Steps
 from nodes.gateway.attempts import HOME, Attempts
 from nodes.gateway.services import Services
@@ -18,6 +17,7 @@ from nodes.gateway.statements import StalePlan
 from nodes.gateway.tasks import Future, Task
 from nodes.reports.trace import Record
 from nodes.sql.schema import Fragment
+from txstore.errors import StoreError, Unavailable
 
 CANCELLED = "57014"  # the time is up, or nobody waits for the work any more
 NOTHING = Fragment(0, "", [], [], [], writes=False, point=True)

@@ -19,21 +19,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace as replace_fields
 
-from nodes import ids
 from nodes.core.txn import ages
 from nodes.core.txn.attempt import Aborted, Attempt, Committed, Taken, Unknown, Unsent
 from nodes.core.txn.messages import ENDED, FAILED, STALE, TOO_LATE, WOUNDED, KeyBinding, KeyKnown, KeyRecord, Refused
-from nodes.errors import (
-    DID_NOT_HAPPEN,
-    UNDEFINED_TABLE,
-    BadRequest,
-    NotSupported,
-    OutcomeUnknown,
-    SnapshotTooOld,
-    StoreError,
-    TooLarge,
-    Unavailable,
-)
 from nodes.gateway.access import Snapshot, Steps
 from nodes.gateway.as_of import AsOf, past_of
 from nodes.gateway.attempts import HOME
@@ -48,13 +36,25 @@ from nodes.gateway.statements import Rows, StalePlan, parts_of
 from nodes.gateway.tasks import Future, Task
 from nodes.reports import activity
 from nodes.reports.trace import Record
-from nodes.requests import ABORTED, COMMITTED, IN_PAGES, UNDECIDED, Reply, Request, Result, Results
 from nodes.runtime.messages import CHANGED_NOTHING
 from nodes.sql.bound import Bound
 from nodes.sql.prepare import refuse_locks_on_own_tables
 from nodes.sql.schema import Fragment
 from nodes.sql.text import DDL
-from nodes.workload import CANARY_TABLE, MAKE_CANARY
+from txstore.errors import (
+    DID_NOT_HAPPEN,
+    UNDEFINED_TABLE,
+    BadRequest,
+    NotSupported,
+    OutcomeUnknown,
+    SnapshotTooOld,
+    StoreError,
+    TooLarge,
+    Unavailable,
+)
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, IN_PAGES, UNDECIDED, Reply, Request, Result, Results
+from txstore.protocol.workload import CANARY_TABLE, MAKE_CANARY
 
 if TYPE_CHECKING:
     from nodes.gateway.gateway import Gateway

@@ -6,11 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from nodes import ids
 from nodes.core.txn.attempt import Aborted, Attempt, Committed, Unknown, Unsent
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.session import OVER, Session
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, NotSupported, StoreError, TooLarge, TransactionAborted
 from nodes.gateway.access import Steps
 from nodes.gateway.attempts import HOME
 from nodes.gateway.execution import Execution
@@ -20,11 +18,13 @@ from nodes.gateway.refusals import IDLE, ROLLED_BACK
 from nodes.gateway.tasks import Task
 from nodes.reports import activity
 from nodes.reports.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
-from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results, Statement
 from nodes.sql.bound import Bound
 from nodes.sql.prepare import refuse_locks_on_own_tables
 from nodes.sql.schema import CATALOG_TABLE
-from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
+from txstore.errors import DID_NOT_HAPPEN, BadRequest, NotSupported, StoreError, TooLarge, TransactionAborted
+from txstore.protocol import ids
+from txstore.protocol.messages import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
+from txstore.protocol.requests import ABORTED, COMMITTED, UNDECIDED, Reply, Request, Results, Statement
 
 if TYPE_CHECKING:
     from nodes.gateway.sessions import Sessions

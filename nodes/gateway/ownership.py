@@ -9,9 +9,9 @@ Users choose their own client keys, so each user has a separate key space.
 
 from __future__ import annotations
 
-from nodes import ids
-from nodes.errors import Forbidden, NotFound, StoreError
-from nodes.workload import owner_of
+from txstore.errors import Forbidden, NotFound, StoreError
+from txstore.protocol import ids
+from txstore.protocol.workload import owner_of
 
 PROGRAM = 0
 EVERYBODY = -1  # stands for an operator; a client cannot claim this number

@@ -6,15 +6,15 @@ from typing import Any
 
 import msgspec
 
-from nodes.errors import TooLarge
 from nodes.gateway.gathering import GROWTH, Gathering
 from nodes.gateway.shard_reads import Fetched, Piece
-from nodes.mirror.evaluation import Evaluated
-from nodes.requests import MOST_PAGE_ROWS, SHARD_ENDS, Result
+from nodes.postgres.evaluation import Evaluated
 from nodes.sql.gather.pages import Cursor, NextRows, read_cursor
 from nodes.sql.gather.reads import Reading
 from nodes.sql.gather.steps import Again, Locate
 from nodes.sql.plan import Stored
+from txstore.errors import TooLarge
+from txstore.protocol.requests import MAX_PAGE_ROWS, SHARD_ENDS, Result
 
 
 class Paging(Gathering):
@@ -27,7 +27,7 @@ class Paging(Gathering):
         assert stream is not None, "its result can be split"
         self._stream, self._table = stream, self._plan.tables[self._plan.scans[stream.scan].table].table
         self._last: list[Any] = []
-        self._rows = min(max(page.rows, 1), MOST_PAGE_ROWS)
+        self._rows = min(max(page.rows, 1), MAX_PAGE_ROWS)
         self._shard, self._may_use_index = page.shard, True
         if page.after:
             cursor = read_cursor(page.after, self._table, stream.order)

@@ -6,15 +6,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.roster import Order
 from nodes.core.txn.messages import AskCatalog, AskFate, AskKey, CatalogIs, Changed, FateKnown, KeyKnown, Watch
-from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
 from nodes.gateway.surroundings import Surroundings
-from nodes.requests import ABORTED, COMMITTED, UNDECIDED, Fate, Leadership
 from nodes.runtime.messages import AskGateway, CarryOut, GatewayTells, HandOver, LedBy, RosterIs
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, UNDECIDED, Fate, Leadership
 
 ASK_AGAIN_TICKS = 10
 MAX_TIMEOUT_MS = 1_800_000  # a statement may change millions of rows; `txn_age_max_ms` limits it too

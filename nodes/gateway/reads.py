@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 
 from nodes.core.txn.messages import NOT_LEADER, ClosedIs, SnapshotRefused, SnapshotRows
-from nodes.errors import StoreError
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.follower_reads import Closed, ClosedTimestamps, FollowerRead, Wanted
 from nodes.gateway.snapshot import Rows, SnapshotRun
@@ -15,6 +14,7 @@ from nodes.gateway.statements import StalePlan
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Future, Stop
 from nodes.sql.schema import Fragment
+from txstore.errors import StoreError
 
 AddStop = Callable[[Stop], None]  # receives the function that stops a read
 Parts = dict[str, list[Fragment]]

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from nodes import ids
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import BUSY, ENDED, FAILED, STALE, TIMED_OUT, TOO_LATE, WOUNDED, Refused
-from nodes.errors import TIME_UP, Conflict, ConflictInfo, StoreError, TransactionAborted, Unavailable, shortened
-from nodes.requests import Value
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import Index, TableDef
 from nodes.sql.types import to_client
+from txstore.errors import TIME_UP, Conflict, ConflictInfo, StoreError, TransactionAborted, Unavailable, shortened
+from txstore.protocol import ids
+from txstore.protocol.requests import Value
 
 TableOf = Callable[[int], TableDef | None]
 
-MOST_CHARACTERS = 40  # a message quotes at most this much of a value
+MAX_CHARACTERS = 40  # a message quotes at most this much of a value
 
 # Maps the cause in a Refused to its name in the counters. FAILED is counted under the code of its error.
 CAUSES = {
@@ -117,4 +117,4 @@ def place(table: TableDef | None, key: Sequence[Value]) -> str:
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= MOST_CHARACTERS else text[: MOST_CHARACTERS - 1] + "…"
+    return text if len(text) <= MAX_CHARACTERS else text[: MAX_CHARACTERS - 1] + "…"

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 from nodes.core.host import GATEWAY
-from nodes.errors import OutcomeUnknown, StoreError, Unavailable
 from nodes.gateway.questions import deadline_after
 from nodes.gateway.surroundings import Surroundings
-from nodes.ids import node_name
-from nodes.requests import Reply, Results
 from nodes.runtime.messages import Relay, Relayed
-from nodes.wire.protocol import COMMIT, Within
+from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol.ids import node_name
+from txstore.protocol.messages import COMMIT, Within
+from txstore.protocol.requests import Reply, Results
 
 Answer = Callable[[Any], None]
 AGAIN_TICKS = 20

@@ -13,7 +13,6 @@ from contextlib import suppress
 from functools import partial
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import ConstraintViolation, NotSupported, StoreError, TooLarge, not_upgraded
 from nodes.gateway.access import Access, Snapshot, Steps
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.locked import NOTHING, Work, run_alone
@@ -23,10 +22,9 @@ from nodes.gateway.services import Services
 from nodes.gateway.shard_reads import Fetched, ShardReads, TablePages
 from nodes.gateway.statements import StalePlan
 from nodes.gateway.tasks import Task
-from nodes.mirror.conversion import Convert
-from nodes.mirror.definitions import PlanChange
-from nodes.mirror.evaluation import Evaluated
-from nodes.requests import Statement
+from nodes.postgres.conversion import Convert
+from nodes.postgres.definitions import PlanChange
+from nodes.postgres.evaluation import Evaluated
 from nodes.sql.ddl.fragments import Commit
 from nodes.sql.ddl.passes import Pass
 from nodes.sql.ddl.planner import Request, SchemaChange, has_expired
@@ -38,6 +36,8 @@ from nodes.sql.plan import Stored
 from nodes.sql.prepare import KEPT, may_be_stale, permit
 from nodes.sql.schema import TableDef
 from nodes.sql.sequences import State, initial
+from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge, not_upgraded
+from txstore.protocol.requests import Statement
 
 UNIQUE_VIOLATION = "23505"
 PAGE_ROWS = 400  # on each shard; it locks each of them

@@ -18,7 +18,6 @@ from typing import Any
 from nodes.core.txn import ages
 from nodes.core.txn.attempt import Aborted, Attempt, Committed
 from nodes.core.txn.messages import FAILED, STALE
-from nodes.errors import StoreError, Unavailable
 from nodes.gateway.attempts import Attempts
 from nodes.gateway.shard_reads import ShardReads
 from nodes.gateway.statements import StalePlan
@@ -31,6 +30,7 @@ from nodes.sql.gather.reads import Asker, Reading, by_keys
 from nodes.sql.gather.rows import unpack
 from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.sequences import State, Update, after, counter_of
+from txstore.errors import StoreError, Unavailable
 
 _Asked = list[tuple[int, int, Future[State | None]]]  # has the count, the deadline and the answer of each statement
 

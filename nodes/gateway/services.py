@@ -11,7 +11,7 @@ from nodes.gateway.sequences import Sequences
 from nodes.gateway.statements import Statements
 from nodes.gateway.surroundings import Surroundings
 from nodes.reports.statistics import Statistics
-from nodes.requests import Request
+from txstore.protocol.requests import Request
 
 
 class Services(Protocol):

@@ -18,9 +18,16 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from nodes import ids
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import (
+from nodes.gateway.attempts import HOME
+from nodes.gateway.open_transaction import Answer, End, OpenTransaction
+from nodes.gateway.ownership import foreign
+from nodes.gateway.questions import deadline_after
+from nodes.gateway.relays import Relays
+from nodes.gateway.services import Services
+from nodes.gateway.tasks import Task
+from nodes.runtime.messages import CHANGED_NOTHING, GatewayTells
+from txstore.errors import (
     DID_NOT_HAPPEN,
     HAPPENED,
     UNKNOWN,
@@ -32,16 +39,9 @@ from nodes.errors import (
     TransactionAborted,
     Unavailable,
 )
-from nodes.gateway.attempts import HOME
-from nodes.gateway.open_transaction import Answer, End, OpenTransaction
-from nodes.gateway.ownership import foreign
-from nodes.gateway.questions import deadline_after
-from nodes.gateway.relays import Relays
-from nodes.gateway.services import Services
-from nodes.gateway.tasks import Task
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, Begun, Reply
-from nodes.runtime.messages import CHANGED_NOTHING, GatewayTells
-from nodes.wire.protocol import COMMIT, ROLLBACK, Within
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, ROLLBACK, Within
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, Begun, Reply
 
 MAX_OPEN = 1_000
 OPEN_OF_ONE_USER = 50  # user 0, a program that holds the cluster secret, has no limit of its own

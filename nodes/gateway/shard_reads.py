@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from nodes.errors import SnapshotTooOld, TooLarge
 from nodes.gateway.access import Access
 from nodes.gateway.statements import Statements, decoded
 from nodes.sql.gather import reads, rows
@@ -17,6 +16,7 @@ from nodes.sql.gather.reads import Parts, Reading
 from nodes.sql.gather.rows import Packed
 from nodes.sql.gather.steps import Cut, Follow
 from nodes.sql.schema import CATALOG_TABLE, Fragment, Lock, ShardRows, TableDef
+from txstore.errors import SnapshotTooOld, TooLarge
 
 CHECKED_BYTES = 32 << 10  # of keys, in one round
 SHRINKING = 8  # the factor by which a page gets fewer rows, when it had too many bytes
@@ -148,7 +148,7 @@ class ShardReads:
     async def _after_index(self, reading: Reading, entries: Fetched) -> Reading:
         """Returns the reading of the rows to which the entries point."""
         assert reading.index is not None, "the reading has read an index"
-        if entries.is_cut and reading.limit > reads.MOST_ENTRIES and reading.otherwise is not None:
+        if entries.is_cut and reading.limit > reads.MAX_ENTRIES and reading.otherwise is not None:
             return reading.otherwise
         parts = await self.compute(Follow(reading.asker, reading.table, reading.index, entries.packed, reading.only))
         return Reading(reading.asker, reading.table, parts, "by key")

@@ -12,10 +12,10 @@ import msgspec
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import FAILED, NOT_LEADER, STALE, GiveUp, SnapshotRead, SnapshotRefused, SnapshotRows
-from nodes.errors import BadRequest, StoreError, Unavailable
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.surroundings import Surroundings
 from nodes.sql.schema import Fragment
+from txstore.errors import BadRequest, StoreError, Unavailable
 
 ASK_AGAIN_TICKS = 20
 

@@ -17,17 +17,14 @@ from msgspec.structs import replace
 
 from nodes.core.txn.evaluated import MAX_BYTES, bytes_of
 from nodes.core.work import Work
-from nodes.errors import StoreError, Unavailable, fault
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.attempts import Attempts
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.inquiries import Inquiries
 from nodes.gateway.surroundings import Surroundings
 from nodes.gateway.tasks import Deadlines, Future
-from nodes.helpers.tasks import MergeRows, decode_rows, results_too_large
-from nodes.mirror.work import PlanStatements
+from nodes.postgres.work import PlanStatements
 from nodes.reports.statistics import Statistics
-from nodes.requests import Results, Statement
 from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.patience import HERE, TakesLong
@@ -35,10 +32,13 @@ from nodes.sql.plan import Plan
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, permit, prepare
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.storage.merge import results_of
+from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
+from txstore.errors import StoreError, Unavailable, fault
+from txstore.protocol.requests import Results, Statement
 
-MOST_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
-MOST_CHARACTERS = 50_000  # the same for the texts, whose constants also have to be bound
-MOST_COMPUTED = 8 << 10  # the size of a gathered statement's step that the loop runs itself; measured: 2 ms
+MAX_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
+MAX_CHARACTERS = 50_000  # the same for the texts, whose constants also have to be bound
+MAX_COMPUTED = 8 << 10  # the size of a gathered statement's step that the loop runs itself; measured: 2 ms
 MOST_BYTES = 32 << 10  # the loop merges this many bytes of rows; measured: 2 ms
 PATIENCE_MS = 5.0  # the time budget of SQL functions on the loop
 
@@ -124,7 +124,7 @@ class Statements:
 
     async def compute(self, work: Any, user: int, deadline: int) -> Any:
         """Runs work on the event loop if it has a small `size`, and in a helper process otherwise."""
-        if getattr(work, "size", MOST_COMPUTED) < MOST_COMPUTED:
+        if getattr(work, "size", MAX_COMPUTED) < MAX_COMPUTED:
             try:
                 with HERE.lasting(PATIENCE_MS):
                     return work.run()
@@ -190,7 +190,7 @@ class Statements:
             binders.append(binder)
             characters += len(statement.sql)
             parameters += len(statement.params) + (_elements(statement) if binder.has_lists else 0)
-        if characters > MOST_CHARACTERS or parameters > MOST_PARAMETERS:
+        if characters > MAX_CHARACTERS or parameters > MAX_PARAMETERS:
             return None
         try:
             with HERE.lasting(PATIENCE_MS):

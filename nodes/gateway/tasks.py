@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
-from nodes.errors import StoreError, Unavailable
 from nodes.gateway.surroundings import Surroundings
+from txstore.errors import StoreError, Unavailable
 
 T = TypeVar("T")
 Stop = Callable[[], None]

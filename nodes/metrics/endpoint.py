@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from nodes.metrics.exposition import CONTENT_TYPE, text_of
-from nodes.metrics.samples import Sample
+from txstore.protocol.samples import Sample
 
 FRESH_S = 1.0
 PAUSE_S = 0.02  # between two accepted connections

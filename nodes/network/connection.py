@@ -20,11 +20,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
-from nodes.errors import AuthenticationFailed
-from nodes.ids import node_name
 from nodes.network.throttled_log import ThrottledLog
-from nodes.wire.frames import LENGTH_BYTES, MAX_HANDSHAKE_BYTES, MAX_NODE_BYTES, FrameError, Splitter, encode_frame
-from nodes.wire.handshake import NODE, Full, Handshake, Hello, encode_refusal
+from txstore.errors import AuthenticationFailed
+from txstore.protocol.frames import (
+    LENGTH_BYTES,
+    MAX_HANDSHAKE_BYTES,
+    MAX_NODE_BYTES,
+    FrameError,
+    Splitter,
+    encode_frame,
+)
+from txstore.protocol.handshake import NODE, Full, Handshake, Hello, encode_refusal
+from txstore.protocol.ids import node_name
 
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
 

@@ -13,9 +13,9 @@ from typing import Any, Protocol
 
 from nodes.core.founding import Founding
 from nodes.core.membership import NodeFacts, Roster, facts_of
-from nodes.ids import group_code
 from nodes.replicas.placement import SYSTEM
 from nodes.runtime.messages import MembersAre
+from txstore.protocol.ids import group_code
 
 Address = tuple[str, int]
 GONE_S = 10.0

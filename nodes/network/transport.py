@@ -24,13 +24,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from nodes.ids import node_name
 from nodes.network.connection import Connection, Limits, Owner, refuse_all
 from nodes.network.listener import FOR_FILES, FOR_NODES, Listener, descriptors_left
 from nodes.network.throttled_log import ThrottledLog
-from nodes.wire.credentials import NODE, Secrets, lines_of
-from nodes.wire.frames import FORMAT, MAX_CLIENT_BYTES, MAX_NODE_BYTES
-from nodes.wire.handshake import (
+from txstore.protocol.capabilities import Fields, Vocabulary
+from txstore.protocol.credentials import NODE, Secrets, lines_of
+from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_NODE_BYTES
+from txstore.protocol.handshake import (
     NONCE_BYTES,
     Full,
     Handshake,
@@ -40,7 +40,7 @@ from nodes.wire.handshake import (
     decode_last_words,
     encode_removed,
 )
-from nodes.wire.vocabulary import Fields, Vocabulary
+from txstore.protocol.ids import node_name
 
 __all__ = ["Connection", "Limits", "Transport"]
 

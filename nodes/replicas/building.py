@@ -13,12 +13,12 @@ from __future__ import annotations
 from typing import Any, cast
 
 from nodes.core.engine import Engine, Store, StoreBlocked
-from nodes.errors import ReplicaStopped, StoreDamaged
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.placement import SYSTEM
 from nodes.reports.activity import REPLICA_RENEWED, REPLICA_STOPPED
 from nodes.runtime.messages import Anew, encode_record
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable
+from txstore.errors import ReplicaStopped, StoreDamaged
 
 AGAIN_TICKS = 40
 

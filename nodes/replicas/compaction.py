@@ -20,9 +20,9 @@ from typing import Any
 import msgspec
 
 from nodes.core.txn.shard import Shard
-from nodes.errors import Corrupt, SyncFailed
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.runtime.messages import NODE_CODE, Anew, Boundaries, Boundary, decode_record, encode_record
+from txstore.errors import Corrupt, SyncFailed
 
 LOOK_TICKS = 20
 REST_TICKS = 200  # a log that has not grown for this long is compacted early

@@ -24,13 +24,13 @@ from nodes.core.comparison import Compare, Compared, Differs, DigestRows
 from nodes.core.digests import Digest, TablePart
 from nodes.core.engine import Engine
 from nodes.core.txn.shard import Shard
-from nodes.errors import StoreDamaged, StoreError
 from nodes.gateway.ownership import PROGRAM
 from nodes.replicas.interfaces import Replica
 from nodes.sql.schema import TableDef
+from txstore.errors import StoreDamaged, StoreError
 
 EVERY_TICKS = 200
-MOST_TABLES = 100  # limits the tables in one part, because many tables have no rows
+MAX_TABLES = 100  # limits the tables in one part, because many tables have no rows
 TIMEOUT_MS = 10_000
 _START: tuple[int, list[Any]] = 0, []
 DAMAGE = "its store is damaged: its rows differ from those that a majority of the replicas agrees on"
@@ -79,7 +79,7 @@ class Comparison:
         self._count += 1
         self._number = number = group.served_epoch << 32 | self._count
         first, after = self._next
-        tables = [table for table in cast(Engine, group.store).tables() if table.id >= first][:MOST_TABLES]
+        tables = [table for table in cast(Engine, group.store).tables() if table.id >= first][:MAX_TABLES]
         self._tables = [_part_of(table, after if table.id == first else []) for table in tables]
 
         def closed(ts: int, slot: int) -> None:
@@ -108,7 +108,7 @@ class Comparison:
         self.compared_at = self._group.now
         if found.index < len(self._tables):
             self._next = self._tables[found.index].table, list(found.last)
-        elif len(self._tables) == MOST_TABLES:
+        elif len(self._tables) == MAX_TABLES:
             self._next = self._tables[-1].table + 1, []
         else:
             self._next, self.whole_at = _START, self.compared_at

@@ -7,9 +7,9 @@ Reads continue, and started transactions still end. The node accepts writes agai
 from __future__ import annotations
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import ErrorInfo, Unavailable
 from nodes.replicas.interfaces import LocalNode
 from nodes.reports.activity import DISK_LOW, DISK_OK
+from txstore.errors import ErrorInfo, Unavailable
 
 HAND_OVER_TICKS = 2_000 // TICK_MS  # if this node still leads after this long, the others have no room either
 RETRY_AFTER_S = 5

@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
-from nodes import ids
 from nodes.constants import Constants
 from nodes.core.engine import Decisions, Engine, Store, Stores
 from nodes.core.founding import Founding
@@ -30,7 +29,6 @@ from nodes.core.replicated_log import TICK_MS, LogEffects, NewReplica, Point, Ti
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.shard import Shard
 from nodes.core.work import Then, Work
-from nodes.errors import ReplicaStopped, Unavailable
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.gateway import Gateway
 from nodes.replicas.building import Builder
@@ -44,6 +42,8 @@ from nodes.reports.activity import CLOCK_SET, Changes, Counts
 from nodes.reports.trace import Trace
 from nodes.runtime.messages import GATEWAY_CODE, LOG_MESSAGES, Boundary, MembersAre, encode_record
 from nodes.runtime.world import JournalWriter, Network, World
+from txstore.errors import ReplicaStopped, Unavailable
+from txstore.protocol import ids
 
 ORACLE_GROUP = "c1"
 REPEAT_TIMESTAMP_TICKS = 6

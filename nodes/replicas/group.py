@@ -22,14 +22,14 @@ from nodes.core.membership import MARK, Configuration, Members, decode_members, 
 from nodes.core.replicated_log import TICK_MS, LogEffects, NotLeader, Point, ReplicatedLog
 from nodes.core.txn.entries import is_spill
 from nodes.core.work import DamageMet, Then, Work
-from nodes.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError
-from nodes.ids import node_name
 from nodes.replicas.comparison import Comparison
 from nodes.replicas.rebalance import Rebalance
 from nodes.replicas.transfer import Transfer
 from nodes.reports.activity import LEADS, LEADS_NO_MORE, REPLICA_RENEWED, REPLICA_STOPPED
 from nodes.reports.lock_waits import LockWaits
 from nodes.runtime.messages import COMPARISON_MESSAGES, TAKE_OVERS, TRANSFER_MESSAGES, CarryOut, HandOver, LedBy
+from txstore.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError
+from txstore.protocol.ids import node_name
 
 if TYPE_CHECKING:
     from nodes.replicas.driver import Driver

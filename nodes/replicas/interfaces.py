@@ -14,10 +14,10 @@ from nodes.core.engine import Store, Stores
 from nodes.core.host import Host, Machine
 from nodes.core.membership import Configuration, Joined, Members
 from nodes.core.replicated_log import ReplicatedLog
-from nodes.errors import ReplicaStopped
 from nodes.replicas.router import Router
 from nodes.reports.activity import Changes
 from nodes.runtime.world import JournalWriter, Network
+from txstore.errors import ReplicaStopped
 
 
 class Copies(Protocol):

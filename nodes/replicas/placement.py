@@ -15,7 +15,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nodes import ids
 from nodes.core.engine import Store
 from nodes.core.host import GATEWAY
 from nodes.core.membership import (
@@ -32,9 +31,10 @@ from nodes.core.membership import (
 )
 from nodes.core.replicated_log import NotLeader
 from nodes.core.roster import apply_order
-from nodes.errors import StoreError
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.runtime.messages import CarryOut, MembersAre, RosterIs, encode_record
+from txstore.errors import StoreError
+from txstore.protocol import ids
 
 SYSTEM = "s0"
 ANNOUNCE_TICKS = 100

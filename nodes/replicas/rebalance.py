@@ -10,7 +10,7 @@ handover aborts open interactive transactions, so they extend the wait, but only
 
 from __future__ import annotations
 
-MOST_DOUBLED = 64
+MAX_DOUBLED = 64
 PATIENCE = 12  # in multiples of `after`
 
 
@@ -41,5 +41,5 @@ class Rebalance:
         if not (is_near and self._is_due and self._near >= self._wait + patience):
             return False
         self._near = 0
-        self._wait = min(self._wait * 2, self._after * MOST_DOUBLED)
+        self._wait = min(self._wait * 2, self._after * MAX_DOUBLED)
         return True

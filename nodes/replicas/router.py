@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from nodes.ids import node_name
+from txstore.protocol.ids import node_name
 
 
 class Router:

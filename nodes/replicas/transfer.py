@@ -14,8 +14,8 @@ from typing import Any
 
 from nodes.core.engine import Copy, Incoming, Store, StoreBlocked, Stores
 from nodes.core.transfer import ASK_TICKS, NOT_BEGUN, AskStore, Chunk, ChunkTaken, Receiving, Sending
-from nodes.errors import ReplicaStopped
 from nodes.replicas.interfaces import Replica
+from txstore.errors import ReplicaStopped
 
 FORGOTTEN_TICKS = 4 * ASK_TICKS  # a peer that has not asked for a store for this long no longer needs one
 REST_TICKS = 40  # the pause between two copies for a peer, in which the log learns that the peer has caught up

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from nodes.metrics.samples import Histogram
+from txstore.protocol.samples import Histogram
 
 SECONDS_KEPT = 180
 CHANGES_KEPT = 100

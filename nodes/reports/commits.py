@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from nodes import ids
 from nodes.core.engine import StoreBlocked
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.shard import Shard
-from nodes.errors import BadRequest, ReplicaStopped, StoreError, Unavailable
 from nodes.replicas.driver import Driver
-from nodes.requests import Commits
 from nodes.runtime.messages import AskNodeCommits, NodeCommitsAre
-from nodes.wire.protocol import AskCommits
+from txstore.errors import BadRequest, ReplicaStopped, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import AskCommits
+from txstore.protocol.requests import Commits
 
 
 def cursor_of(asked: AskCommits) -> bytes:

@@ -12,16 +12,16 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from nodes import ids
 from nodes.core.locks import NAMES
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.shard import Leadership, Shard
 from nodes.replicas.driver import Driver
-from nodes.requests import UNDECIDED, Decision, Doubt, LocksOn, Transaction
 from nodes.runtime.messages import DoubtFacts
+from txstore.protocol import ids
+from txstore.protocol.requests import UNDECIDED, Decision, Doubt, LocksOn, Transaction
 
-MOST_LOCKS, MOST_WAITING = 20, 20  # a report lists this many per transaction and shard
+MAX_LOCKS, MAX_WAITING = 20, 20  # a report lists this many per transaction and shard
 
 
 def of_node(driver: Driver) -> list[Transaction]:
@@ -55,7 +55,7 @@ def _doubt(driver: Driver, shard: str, leading: Leadership, txn: bytes, age_ms: 
     counts = Counter((_name(driver, table), NAMES[mode], bool(key)) for (table, key), mode in held.items())
     locks = [LocksOn(table, mode, count if keys else 0) for (table, mode, keys), count in sorted(counts.items())]
     return Doubt(
-        shard, driver.node, age_ms, locks[:MOST_LOCKS], list(map(ids.to_text, waiting[:MOST_WAITING])), len(waiting)
+        shard, driver.node, age_ms, locks[:MAX_LOCKS], list(map(ids.to_text, waiting[:MAX_WAITING])), len(waiting)
     )
 
 

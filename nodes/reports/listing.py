@@ -1,4 +1,4 @@
-"""Lists tables, definitions and shards for clients, in the types of `nodes.requests`.
+"""Lists tables, definitions and shards for clients, in the types of `txstore.protocol.requests`.
 
 *Left out*: the expressions of CHECKs, which are stored in the engine's dialect, and the catalog's own table.
 """
@@ -10,25 +10,25 @@ import heapq
 
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.surroundings import Surroundings
-from nodes.requests import Definition, Shard, Table, TableColumn
 from nodes.sql.ddl.older import adapted
 from nodes.sql.keys import slots_of_shard
 from nodes.sql.schema import TABLE, ColumnDef, Index, TableDef
 from nodes.sql.types import to_client
-from nodes.wire.protocol import AskTables
+from txstore.protocol.messages import AskTables
+from txstore.protocol.requests import Definition, Shard, Table, TableColumn
 
-MOST_TABLES = 500
+MAX_TABLES = 500
 PAGE_CHARACTERS = 250_000  # of the scripts in a page of definitions
 
 
 def tables(catalog: Catalog, asked: AskTables) -> list[Table]:
-    """Returns the requested page of the catalog, with at most MOST_TABLES tables."""
+    """Returns the requested page of the catalog, with at most MAX_TABLES tables."""
     if asked.name:
         found = catalog.users.get(asked.name)
         return [] if found is None else [_table(found)]
     names = list(catalog.users)
     first = bisect.bisect_right(names, asked.after)
-    page = names[first : first + max(0, min(asked.most, MOST_TABLES))]
+    page = names[first : first + max(0, min(asked.most, MAX_TABLES))]
     return [_table(catalog.users[name]) for name in page]
 
 
@@ -36,7 +36,7 @@ def definitions(catalog: Catalog, after: int) -> list[Definition]:
     """Returns a page of the objects whose ids are above `after`. It is empty only if there are none."""
     later = [each for each in catalog.objects if each.id > after]
     page, characters = list[Definition](), 0
-    for entry in heapq.nsmallest(MOST_TABLES, later, key=lambda each: each.id):
+    for entry in heapq.nsmallest(MAX_TABLES, later, key=lambda each: each.id):
         page.append(_definition(adapted(entry)))
         characters += len(page[-1].script)
         if characters > PAGE_CHARACTERS:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nodes import ids
 from nodes.core.host import GATEWAY, Host, Machine
 from nodes.core.txn import steps
 from nodes.core.txn.participant import Participant
 from nodes.core.txn.shard import Shard
 from nodes.core.txn.states import LOCKING
-from nodes.metrics.samples import Histogram
 from nodes.runtime.messages import LockWaited
+from txstore.protocol import ids
+from txstore.protocol.samples import Histogram
 
 
 def participant_of(machine: Machine) -> Participant | None:

@@ -13,16 +13,16 @@ from contextlib import suppress
 from prometheus_client import PROCESS_COLLECTOR
 
 from nodes import compiled
-from nodes.helpers.pool import Helpers
-from nodes.ids import node_name
-from nodes.metrics.samples import Histogram, Sample, sample, with_label
 from nodes.network.transport import Transport
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
 from nodes.reports.lock_waits import participant_of
 from nodes.reports.status import doubts_of
 from nodes.storage.journal import Journal
-from nodes.version import VERSION
+from nodes.workers.pool import Helpers
+from txstore.protocol.ids import node_name
+from txstore.protocol.samples import Histogram, Sample, sample, with_label
+from txstore.version import VERSION
 
 USUAL_CAUSES = ("wounded", "timed_out")  # Prometheus misses the first events of a series that did not begin at zero.
 

@@ -6,19 +6,19 @@
 
 from __future__ import annotations
 
-from nodes import ids
-from nodes.errors import BadRequest, NotFound, StoreError
 from nodes.gateway.ownership import PROGRAM, foreign
-from nodes.requests import MOST_NOTES, Note, Step
+from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import MAX_NOTES, Note, Step
 
-MOST_CHARACTERS = 200  # limits each text in a note
+MAX_CHARACTERS = 200  # limits each text in a note
 LAST_US = 253_402_300_800_000_000  # the year 10000, which no page can show
 
 
 def steps_of(notes: list[Note], cluster_id: bytes, user: int) -> list[tuple[bytes, Step]]:
     """Returns (transaction, step) for each note. Raises a StoreError if any note is refused."""
-    if len(notes) > MOST_NOTES:
-        raise BadRequest(f"at most {MOST_NOTES} notes are taken at once, not {len(notes)}; none was kept")
+    if len(notes) > MAX_NOTES:
+        raise BadRequest(f"at most {MAX_NOTES} notes are taken at once, not {len(notes)}; none was kept")
     return [_step_of(note, cluster_id, user) for note in notes]
 
 
@@ -41,6 +41,6 @@ def _refusal(txn: bytes, note: Note, cluster_id: bytes, user: int) -> StoreError
         return BadRequest(f"{note.at_us} is not a time in microseconds since 1970; no note was kept")
     if not note.step or not note.group:
         return BadRequest("a note must name its step and its group; no note was kept")
-    if max(map(len, (note.step, note.group, note.detail))) > MOST_CHARACTERS:
-        return BadRequest(f"a text of a note has at most {MOST_CHARACTERS} characters; no note was kept")
+    if max(map(len, (note.step, note.group, note.detail))) > MAX_CHARACTERS:
+        return BadRequest(f"a text of a note has at most {MAX_CHARACTERS} characters; no note was kept")
     return None

@@ -12,14 +12,14 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from nodes import ids
 from nodes.core.locks import Node
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.refusals import TableOf, key_values
 from nodes.runtime.messages import LockWaited
 from nodes.sql.bound import Bound
 from nodes.sql.schema import Fragment
-from nodes.workload import OTHER_STATEMENTS, KeyCounts, Period, ShardCounts, StatementCounts
+from txstore.protocol import ids
+from txstore.protocol.workload import OTHER_STATEMENTS, KeyCounts, Period, ShardCounts, StatementCounts
 
 PERIOD_TICKS, PERIODS_KEPT, PERIODS_IN_AN_ANSWER = 200, 30, 6
 TEXTS, TEXTS_OF_ONE_USER = 300, 100

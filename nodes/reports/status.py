@@ -43,11 +43,11 @@ from typing import Any
 from nodes.core.membership import Members, NodeFacts
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.shard import Shard
-from nodes.ids import node_name
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
 from nodes.reports.activity import merged_changes, merged_series
 from nodes.storage.journal import Journal
+from txstore.protocol.ids import node_name
 
 REQUESTS = ("live", "committed", "aborted", "read")
 COMPARED = ("compared_ago_ms", "whole_compared_ago_ms")

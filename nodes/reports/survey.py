@@ -11,15 +11,11 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from nodes import ids
 from nodes.core.membership import Members, NodeFacts
-from nodes.errors import NotFound, StoreError, Unavailable
-from nodes.metrics.samples import Sample
 from nodes.replicas.driver import Driver
 from nodes.reports import commits, doubts, status, transactions
 from nodes.reports.trace import STEPS_KEPT
 from nodes.reports.workload import WorkloadReport, merged
-from nodes.requests import IN_DOUBT, Commits, Fate, Trace, Transactions
 from nodes.runtime.messages import (
     AskNodeCommits,
     AskNodeDoubts,
@@ -34,8 +30,12 @@ from nodes.runtime.messages import (
     NodeTraceIs,
     NodeTransactionsAre,
 )
-from nodes.wire.protocol import AskCommits, SearchTransactions, WorkloadIs, WorkloadQuestion
-from nodes.workload import Search, Workload
+from txstore.errors import NotFound, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import AskCommits, SearchTransactions, WorkloadIs, WorkloadQuestion
+from txstore.protocol.requests import IN_DOUBT, Commits, Fate, Trace, Transactions
+from txstore.protocol.samples import Sample
+from txstore.protocol.workload import Search, Workload
 
 WAIT_S = 0.75  # well below SILENCE_S, after which a client turns to another node
 REMARKABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer

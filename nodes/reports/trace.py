@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Any
 
-from nodes import ids
 from nodes.core.paxos.ballots import node_of
 from nodes.core.txn import messages, steps
-from nodes.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, Step, Transaction
 from nodes.sql.schema import Fragment
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, Step, Transaction
 
 LOCKS_KEPT, ROUTINE_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
 RING_EVENTS = RING_NOTES = 10_000

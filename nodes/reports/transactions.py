@@ -11,17 +11,17 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from nodes import ids
-from nodes.errors import BadRequest, StoreError
 from nodes.replicas.driver import Driver
 from nodes.reports import doubts
 from nodes.reports.trace import Rank, Record
-from nodes.requests import FILTERS, IN_DOUBT, MOST_TRANSACTIONS, SLOW, Fate, Step, Trace, Transaction
-from nodes.requests import Transactions as Page
 from nodes.sql import keys
 from nodes.sql.schema import TableDef
 from nodes.sql.types import check_text, from_text
-from nodes.workload import Search
+from txstore.errors import BadRequest, StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import FILTERS, IN_DOUBT, MAX_TRANSACTIONS, SLOW, Fate, Step, Trace, Transaction
+from txstore.protocol.requests import Transactions as Page
+from txstore.protocol.workload import Search
 
 SEARCH_CHARACTERS = 200
 FIRST_PAGE: Rank = (1 << 80, b"")
@@ -31,8 +31,8 @@ def check(which: str, limit: int, after: str) -> None:
     """Raises BadRequest for an invalid filter, limit or cursor."""
     if which not in FILTERS:
         raise BadRequest(f"the filter must be one of {', '.join(FILTERS)}, not {which[:80]!r}")
-    if not 1 <= limit <= MOST_TRANSACTIONS:
-        raise BadRequest(f"limit must lie between 1 and {MOST_TRANSACTIONS}")
+    if not 1 <= limit <= MAX_TRANSACTIONS:
+        raise BadRequest(f"limit must lie between 1 and {MAX_TRANSACTIONS}")
     rank_of_cursor(after)
 
 

@@ -9,24 +9,34 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import islice
 
-from nodes import ids
 from nodes.core.locks import NAMES, Node
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.attempt import DECIDING
 from nodes.core.txn.participant import Participant
-from nodes.errors import StoreError, TransactionAborted
 from nodes.gateway.attempts import HOME
 from nodes.gateway.one_shot import OneShot
 from nodes.gateway.open_transaction import OpenTransaction
 from nodes.gateway.ownership import PROGRAM
 from nodes.gateway.refusals import key_values, place
-from nodes.helpers.tasks import MeasureTables
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
 from nodes.reports.lock_waits import participant_of
-from nodes.requests import Statement
-from nodes.wire.protocol import AskRunning, AskStatistics, Cancel, WorkloadQuestion
-from nodes.workload import COMMITTING, EXECUTING, IDLE, PLANNING, READING, Locks, Running, TableSize, Workload
+from nodes.workers.tasks import MeasureTables
+from txstore.errors import StoreError, TransactionAborted
+from txstore.protocol import ids
+from txstore.protocol.messages import AskRunning, AskStatistics, Cancel, WorkloadQuestion
+from txstore.protocol.requests import Statement
+from txstore.protocol.workload import (
+    COMMITTING,
+    EXECUTING,
+    IDLE,
+    PLANNING,
+    READING,
+    Locks,
+    Running,
+    TableSize,
+    Workload,
+)
 
 LISTED, LISTED_OF_A_SHARD, LOCKS_SHOWN, STATEMENTS_SHOWN, CHARACTERS_SHOWN = 100, 50, 4, 3, 500
 KEY_BYTES_SHOWN = 1_000  # a key can have a megabyte, and decoding many of those would block the event loop

@@ -7,11 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nodes import ids
 from nodes.core.membership import NodeFacts
 from nodes.core.oracle import at_ms
 from nodes.core.roster import ADD, Order
-from nodes.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, fault
 from nodes.gateway.attempts import HOME
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.ownership import EVERYBODY, PROGRAM, may_not_cancel
@@ -19,12 +17,12 @@ from nodes.gateway.questions import deadline_after
 from nodes.network.connection import Connection
 from nodes.reports import listing, notes
 from nodes.reports.survey import Survey, not_founded
-from nodes.requests import Reply, Statement, are_values
 from nodes.runtime.load import Load
 from nodes.runtime.messages import answers
-from nodes.wire.ages import Ages
-from nodes.wire.credentials import CLIENT, OPERATOR, Secrets
-from nodes.wire.protocol import (
+from txstore.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, fault
+from txstore.protocol import ids
+from txstore.protocol.credentials import CLIENT, OPERATOR, Secrets
+from txstore.protocol.messages import (
     COMMIT,
     AskChanges,
     AskCommits,
@@ -66,6 +64,8 @@ from nodes.wire.protocol import (
     WorkloadIs,
     WorkloadQuestion,
 )
+from txstore.protocol.priority import Ages
+from txstore.protocol.requests import Reply, Statement, are_values
 
 _RUNNING = (Call, Begin, Within)  # these run statements; every other message is a question
 _ORDERS = (TransferLeader, ChangeNodes)  # only operators may send these

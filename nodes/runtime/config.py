@@ -3,7 +3,7 @@
 node = 1                               its number among [nodes]
 listen = "127.0.0.1:7101"
 data = "…/nodes/n1/data"
-secrets = "…"                          the folder of the credentials (nodes/wire/credentials.py)
+secrets = "…"                          the folder of the credentials (txstore/protocol/credentials.py)
 shards = 6
 replicas = 3
 engine = "sqlite"
@@ -32,8 +32,8 @@ from typing import Any
 import msgspec
 
 from nodes.constants import Constants
-from nodes.ids import MAX_NODE
-from nodes.wire.credentials import Credentials, Secrets
+from txstore.protocol.credentials import Credentials, Secrets
+from txstore.protocol.ids import MAX_NODE
 
 MAX_NODES = 5  # founders
 MAX_SHARDS = 999

@@ -18,14 +18,14 @@ from nodes.core.raft import messages as raft
 from nodes.core.roster import Order
 from nodes.core.txn import messages as txn
 from nodes.core.upgrade import Upgrading
-from nodes.errors import ErrorInfo
-from nodes.metrics.samples import Sample
-from nodes.requests import Commits, Decision, Reply, Result, Step, Transaction
-from nodes.wire.codec import Codec
-from nodes.wire.frames import MAX_NODE_BYTES
-from nodes.wire.protocol import FromClient, ToClient, Within, WorkloadIs, WorkloadQuestion
-from nodes.wire.vocabulary import Vocabulary, fields_of
-from nodes.workload import Search
+from txstore.errors import ErrorInfo
+from txstore.protocol.capabilities import Vocabulary, fields_of
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import MAX_NODE_BYTES
+from txstore.protocol.messages import FromClient, ToClient, Within, WorkloadIs, WorkloadQuestion
+from txstore.protocol.requests import Commits, Decision, Reply, Result, Step, Transaction
+from txstore.protocol.samples import Sample
+from txstore.protocol.workload import Search
 
 _log = logging.getLogger("txstore.node")
 

@@ -24,9 +24,7 @@ from nodes.core.founding import Boot, Founder, Founding, Here, Incarnation, Open
 from nodes.core.membership import Members, Roster, facts_of
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.upgrade import BOUND, Upgrade, Upgrading
-from nodes.helpers.nursery import Nursery
 from nodes.metrics.endpoint import Endpoint
-from nodes.metrics.samples import Sample
 from nodes.network.known_nodes import KnownNodes
 from nodes.network.transport import Transport
 from nodes.replicas.compaction import read_records
@@ -44,11 +42,13 @@ from nodes.runtime.ticker import Ticker
 from nodes.runtime.world import RealWorld
 from nodes.storage.journal import Journal
 from nodes.storage.reserve import Reserve
-from nodes.storage.sqlite import SqliteEngine
-from nodes.storage.sqlite_decisions import SqliteDecisions
+from nodes.storage.sqlite.decisions import SqliteDecisions
+from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.stores import SqliteStores
-from nodes.version import VERSION
-from nodes.wire.vocabulary import can_answer
+from nodes.workers.nursery import Nursery
+from txstore.protocol.capabilities import can_answer
+from txstore.protocol.samples import Sample
+from txstore.version import VERSION
 
 HAND_OVER_S = 1.0
 MUST_NOT_RUN = 3  # the exit status of a node that no longer belongs to its cluster

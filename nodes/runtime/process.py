@@ -9,10 +9,10 @@ from contextlib import ExitStack
 import apsw
 import uvloop
 
-from nodes.errors import Corrupt, ReplicaStopped, Unavailable
-from nodes.helpers.nursery import Nursery
 from nodes.runtime.config import Config, ConfigError
 from nodes.runtime.node import MUST_NOT_RUN, REMOVED, Node, log
+from nodes.workers.nursery import Nursery
+from txstore.errors import Corrupt, ReplicaStopped, Unavailable
 
 
 def serve(config: Config) -> int:

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable
 
 from nodes.core.replicated_log import TICK_MS, Timing
-from nodes.metrics.samples import Histogram
+from txstore.protocol.samples import Histogram
 
 _TICK_S = TICK_MS / 1000
 _BEAT = Timing().heartbeat

@@ -16,11 +16,11 @@ from typing import Any, Protocol
 from nodes.core.engine import Store
 from nodes.core.membership import Roster
 from nodes.core.work import Work
-from nodes.errors import StoreError
-from nodes.helpers.nursery import Nursery
-from nodes.helpers.pool import Helpers
-from nodes.helpers.tasks import Task
-from nodes.mirror.work import WarmUp
+from nodes.postgres.work import WarmUp
+from nodes.workers.nursery import Nursery
+from nodes.workers.pool import Helpers
+from nodes.workers.tasks import Task
+from txstore.errors import StoreError
 
 WARM_UP_MS = 60_000
 

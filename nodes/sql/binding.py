@@ -12,8 +12,6 @@ from functools import lru_cache
 from itertools import chain, product
 from typing import Any
 
-from nodes.errors import BadRequest, ConstraintViolation, TooLarge
-from nodes.requests import Description, Params, Value
 from nodes.sql import keys, types
 from nodes.sql.bound import EXPLAINED, Bound, Call, Merge
 from nodes.sql.patience import check_copies
@@ -22,6 +20,8 @@ from nodes.sql.schema import BYTEA, CATALOG_TABLE, SKIP_LOCKED, Fragment, Lock, 
 from nodes.sql.text import MAX_PARAMETERS
 from nodes.sql.texts import reader
 from nodes.sql.values.functions import evaluate
+from txstore.errors import BadRequest, ConstraintViolation, TooLarge
+from txstore.protocol.requests import Description, Params, Value
 
 MAX_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
 MAX_COMBINED = 100  # the same limit for combinations of several lists, where a short text can name many keys

@@ -6,10 +6,10 @@ from typing import Any
 
 import msgspec
 
-from nodes.errors import ErrorInfo
-from nodes.requests import Column, Description, Page
 from nodes.sql.plan import Gathered
 from nodes.sql.schema import TEXT, Fragment
+from txstore.errors import ErrorInfo
+from txstore.protocol.requests import Column, Description, Page
 
 EXPLAINED = (Column("QUERY PLAN", TEXT),)
 

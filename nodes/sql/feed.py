@@ -14,9 +14,6 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.errors import BadRequest, SnapshotTooOld
-from nodes.feed import Changes, RowChange
-from nodes.requests import Column, Value
 from nodes.sql.schema import (
     ALL_CHANGES,
     DELETES,
@@ -33,6 +30,9 @@ from nodes.sql.schema import (
     literal,
 )
 from nodes.sql.types import to_client
+from txstore.errors import BadRequest, SnapshotTooOld
+from txstore.protocol.feed import Changes, RowChange
+from txstore.protocol.requests import Column, Value
 
 PAGE_BYTES = 2 << 20
 

@@ -17,10 +17,10 @@ from functools import lru_cache
 
 import xxhash
 
-from nodes.requests import Value
 from nodes.sql.schema import BOOLEAN, BYTEA, SHARD_SLOTS, UUID
 from nodes.sql.types import FLOATS, STORED_AS_INTEGERS, TEXTS
 from nodes.sql.values.doubles import NAN
+from txstore.protocol.requests import Value
 
 _SIGN = 1 << 63
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-MOST_CHARACTERS = 1_000
+MAX_CHARACTERS = 1_000
 TOKEN = re.compile(
     r"""(?P<literal>[eE]'(?:[^'\\]|\\.|'')*+'?|'[^']*+'?(?:'[^']*+'?)*+|(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)
         |\$?\.?\d[\w.]*+(?:(?<=[eE])[+-]\d++)?)
@@ -21,4 +21,4 @@ def normalized(sql: str) -> str:
     a nested comment or at the parser's `{#`, because a quote in there would make later values look like names."""
     text = TOKEN.sub(lambda token: "?" if token["literal"] else token["name"] or " ", sql)
     text = ROWS.sub(r"\1, …", LIST.sub("?, …", text)).replace("\0", "").strip()
-    return text if len(text) <= MOST_CHARACTERS else f"{text[: MOST_CHARACTERS - 1]}…"
+    return text if len(text) <= MAX_CHARACTERS else f"{text[: MAX_CHARACTERS - 1]}…"

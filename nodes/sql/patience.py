@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from nodes.errors import TooLarge
-from nodes.limits import MAX_MESSAGE_BYTES
+from txstore.errors import TooLarge
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-COPIED_HERE, MOST_COPIED = 256 << 10, MAX_MESSAGE_BYTES  # bytes; see `check_copies`
+COPIED_HERE, MAX_COPIED = 256 << 10, MAX_MESSAGE_BYTES  # bytes; see `check_copies`
 SHORT = 1_000  # total characters or bytes of a call's arguments; measured: no function takes over 1 ms at this size
 
 
@@ -88,5 +88,5 @@ def check_copies(values: Iterable[Any]) -> None:
     size = length_of(values)
     if size > COPIED_HERE and HERE.is_limited:
         raise TakesLong
-    if size > MOST_COPIED:
-        raise TooLarge(f"the keys or rows that a statement names have over {MOST_COPIED} bytes together: split it")
+    if size > MAX_COPIED:
+        raise TooLarge(f"the keys or rows that a statement names have over {MAX_COPIED} bytes together: split it")

@@ -1,6 +1,6 @@
 """Defines plans as plain data, so that a helper process can make them and the node can keep them.
 
-PostgreSQL analyses a text once (nodes/mirror/analysis.py). A plan then says how the shards run the statement themselves
+PostgreSQL analyses a text once (nodes/postgres/analysis.py). A plan then says how the shards run the statement themselves
 (`fast`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may spare the shards a scan.
 
 A plan refers to values by their position in its *pool*: the parameters, the transaction's time, and its constants.
@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from nodes.requests import DEFAULT_TIMES, Column, TimeSettings
 from nodes.sql.schema import SKIP_LOCKED, WAIT, ForeignKey, RowLocks, TableDef
+from txstore.protocol.requests import DEFAULT_TIMES, Column, TimeSettings
 
 # -- the fast path
 

@@ -6,15 +6,15 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from nodes.errors import BadRequest, NotSupported, StoreError, fault
-from nodes.requests import Statement, TimeSettings
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound, Prepared
 from nodes.sql.gather.pages import check_shard, wrong_cursor
 from nodes.sql.patience import TakesLong, length_of
 from nodes.sql.schema import TableDef
 from nodes.sql.text import DDL, style_of
-from nodes.workload import COORDINATION_TABLES
+from txstore.errors import BadRequest, NotSupported, StoreError, fault
+from txstore.protocol.requests import Statement, TimeSettings
+from txstore.protocol.workload import COORDINATION_TABLES
 
 KEPT = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the

@@ -1,6 +1,6 @@
 """Measures rows, in Python and in the engine's SQL.
 
-*Invariant*: a row that `check_row` accepts fits into one message in each of its forms (nodes/limits.py).
+*Invariant*: a row that `check_row` accepts fits into one message in each of its forms (txstore/protocol/limits.py).
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from nodes.errors import TooLarge
-from nodes.limits import MAX_ROW_BYTES
-from nodes.sql.fast.expressions import joined
+from nodes.sql.pushdown.expressions import joined
 from nodes.sql.schema import BOOLEAN, ColumnDef
 from nodes.sql.types import FLOATS, STORED_AS_INTEGERS
+from txstore.errors import TooLarge
+from txstore.protocol.limits import MAX_ROW_BYTES
 
 SAFE_BYTES = MAX_ROW_BYTES // 4  # a row with fewer bytes of texts is within the limit, whatever characters they have
 NARROW_BYTES = 2 << 10  # `counting` saves the call of a Python function for smaller rows

@@ -10,11 +10,11 @@ import re
 from itertools import accumulate, groupby
 from typing import NamedTuple
 
-from nodes.errors import BadRequest, NotSupported, TooLarge
-from nodes.requests import Params
 from nodes.sql import commands
 from nodes.sql.types import check_text
-from nodes.tokens import Token, name, tokens_of
+from txstore.errors import BadRequest, NotSupported, TooLarge
+from txstore.protocol.lexer import Token, name, tokens_of
+from txstore.protocol.requests import Params
 
 MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
 NUMBERED, MARKS, NAMED = range(3)

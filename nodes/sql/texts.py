@@ -10,11 +10,11 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
-from nodes.errors import BadRequest, NotSupported
-from nodes.requests import Value
 from nodes.sql import schema, types
 from nodes.sql.types import Convert
 from nodes.sql.values import arrays, binaries, doubles, moments, semantics
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.requests import Value
 
 _CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
 _ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?(?P<seconds>(?<=:\d\d):[0-5]\d)?)?"

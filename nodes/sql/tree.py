@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from nodes.errors import NotSupported
-from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.schema import BOOLEAN, BYTEA, DATE, DOUBLE, INT, NUMERIC, REAL, SMALLINT, UUID
 from nodes.sql.values import doubles, moments, numerics
+from txstore.errors import NotSupported
+from txstore.protocol.requests import Value
 
 Node = dict[str, Any]
 

@@ -21,11 +21,11 @@ from functools import lru_cache, partial
 
 import msgspec
 
-from nodes.errors import BadRequest, NotSupported
-from nodes.requests import Value, are_values
 from nodes.sql import schema
 from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DATE, DOUBLE, INT, NUMERIC, REAL, SMALLINT, TEXT, TIME, UUID
 from nodes.sql.values import arrays, binaries, doubles, moments, numerics, semantics
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.requests import Value, are_values
 
 Convert = Callable[[Value], Value]
 

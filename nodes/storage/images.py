@@ -14,7 +14,7 @@ from typing import Any
 
 from nodes.sql.patience import length_of
 from nodes.sql.schema import Image
-from nodes.storage.sqlite_layout import Layout
+from nodes.storage.sqlite.layout import Layout
 
 WIDE_BYTES = 64 << 10
 

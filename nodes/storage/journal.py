@@ -29,10 +29,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nodes.errors import PASSING, Corrupt, SyncFailed, Unavailable
-from nodes.metrics.samples import Histogram
 from nodes.storage.files import Files
 from nodes.storage.segments import Segment, encode_batch, encode_header, oldest_needed
+from txstore.errors import PASSING, Corrupt, SyncFailed, Unavailable
+from txstore.protocol.samples import Histogram
 
 SEGMENT_BYTES = 64 << 20
 # The file is extended with zeros in steps of this size. Measured on ext4 with 16 kB batches, an fdatasync takes 0.2-0.3

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodes.errors import ExpectationFailed, StoreError, fault
-from nodes.requests import Result, Value
 from nodes.sql.bound import Bound, Merge
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import ShardRows, quote
 from nodes.sql.texts import written
 from nodes.sql.types import to_client
 from nodes.sql.values.functions import scratch
-from nodes.storage.sqlite_connection import collected
+from nodes.storage.sqlite.connection import collected
+from txstore.errors import ExpectationFailed, StoreError, fault
+from txstore.protocol.requests import Result, Value
 
 
 def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> list[Result]:

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 import google_crc32c
 import msgspec
 
-from nodes.errors import Corrupt
+from txstore.errors import Corrupt
 
 FORMAT = 2
 

@@ -6,7 +6,7 @@ import pytest
 
 from monitoring import charts
 from nodes.core.txn import steps
-from nodes.requests import Step
+from txstore.protocol.requests import Step
 
 
 def test_missing_seconds_are_filled_with_zeros() -> None:

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from monitoring import dashboard
-from nodes.errors import Unavailable
 from nodes.reports import activity
 from tests.support.fake_admin import NOW_MS, FakeCluster, group, node, status
+from txstore.errors import Unavailable
 
 
 def picture(**changes: Any) -> dict[str, Any]:

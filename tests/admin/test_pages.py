@@ -9,9 +9,9 @@ import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 
-from nodes.errors import NotFound, Unavailable
-from nodes.requests import Transactions
 from tests.support.fake_admin import OTHER, STEPS, TXN, FakeCluster, node, status, transaction
+from txstore.errors import NotFound, Unavailable
+from txstore.protocol.requests import Transactions
 
 PAGES = ["/admin/cluster/", "/admin/transactions/", f"/admin/transactions/{TXN}/"]
 PARTS = ["/admin/cluster/live/", "/admin/transactions/live/"]

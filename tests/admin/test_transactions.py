@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from monitoring.transactions import FILTER_WORDS, listed, short, told
-from nodes.requests import FILTERS, Fate, StatementText, Step, Trace, Transactions
 from tests.support.fake_admin import BEGUN_US, OTHER, STEPS, TXN, transaction
+from txstore.protocol.requests import FILTERS, Fate, StatementText, Step, Trace, Transactions
 
 
 def row(**changes: Any) -> dict[str, Any]:

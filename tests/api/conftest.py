@@ -21,8 +21,8 @@ def home(settings: Any, tmp_path: Path, db: None) -> Iterator[Path]:
     from django.contrib.auth.models import User
     from django.core.cache import cache
 
-    from txstore.api.auth import memory
-    from txstore.config.home import Home
+    from txstore.server.api.auth import memory
+    from txstore.server.config.home import Home
 
     (tmp_path / "api-token").write_text(TOKEN + "\n")
     settings.HOME = Home(tmp_path)
@@ -35,8 +35,8 @@ def home(settings: Any, tmp_path: Path, db: None) -> Iterator[Path]:
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     from tests.support.statuses import forget
-    from txstore import store
     from txstore.celery import app
+    from txstore.server import store
 
     forget(monkeypatch)
     monkeypatch.setitem(app.conf, "task_always_eager", True)  # tasks run inline, without a worker

@@ -20,8 +20,8 @@ from knox.models import AuthToken
 
 from tests.api.problems import check_problem
 from tests.support.fake_api import TOKEN, FakeCluster
-from txstore.api import auth
-from txstore.config.home import write_atomically
+from txstore.server.api import auth
+from txstore.server.config.home import write_atomically
 
 ANY = "/api/v1/tokens"
 

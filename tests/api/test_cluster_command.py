@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from django.core.management import CommandError
 
-from nodes.errors import Unavailable
 from tests.api.commands import row, run
 from tests.support.fake_api import TOKEN, FakeCluster, status
-from txstore.models import Operation
+from txstore.errors import Unavailable
+from txstore.server.models import Operation
 
 
 def test_the_status_shows_nodes_groups_and_lag(cluster: FakeCluster) -> None:

@@ -9,13 +9,13 @@ from django.contrib.auth.models import Group, User
 from django.db import connections
 from django.test import override_settings
 
-from nodes.errors import BadRequest
 from tests.support.fake_api import FakeCluster
-from txstore.api.endpoints.transactions import OneShot
-from txstore.api.validation import read_body
-from txstore.databases import commands, registry
-from txstore.databases.models import Database
-from txstore.databases.passwords import Unreadable, decrypted, encrypted
+from txstore.errors import BadRequest
+from txstore.server.api.endpoints.transactions import OneShot
+from txstore.server.api.validation import read_body
+from txstore.server.databases import commands, registry
+from txstore.server.databases.models import Database
+from txstore.server.databases.passwords import Unreadable, decrypted, encrypted
 
 PATH = "/api/v1/transactions"
 ADD = "/admin/databases/database/add/"

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import ErrorInfo
 from tests.support.tidy import ROOT
-from txstore.api.errors import TABLE, problem
-from txstore.pages.docs import Heading, _anchor
+from txstore.errors import ErrorInfo
+from txstore.server.api.errors import TABLE, problem
+from txstore.server.pages.docs import Heading, _anchor
 
 PAGES = {f"/{path.relative_to(ROOT).with_suffix('')}" for path in (ROOT / "docs").rglob("*.md")}
 

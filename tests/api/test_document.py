@@ -11,13 +11,13 @@ import pytest
 from django.urls import URLPattern
 from jsonschema import Draft202012Validator
 
-from nodes.errors import ErrorInfo
 from tests.support.fake_api import FakeCluster
 from tests.support.tidy import ROOT
-from txstore import urls
-from txstore.api import errors
-from txstore.api.examples import PROBLEMS
-from txstore.api.openapi import document
+from txstore.errors import ErrorInfo
+from txstore.server import urls
+from txstore.server.api import errors
+from txstore.server.api.examples import PROBLEMS
+from txstore.server.api.openapi import document
 
 SCHEMAS = document()["components"]["schemas"]
 OPEN = {"/healthz", "/readyz", "/metrics", "/api/schema/", "/api/docs/"}
@@ -35,9 +35,9 @@ AT_ONCE = """
 import threading
 import django
 django.setup()
-import txstore.urls
-from txstore.api.openapi import document
-from txstore.pages.docs import read
+import txstore.server.urls
+from txstore.server.api.openapi import document
+from txstore.server.pages.docs import read
 answers = []
 threads = [threading.Thread(target=lambda: answers.append((document(), read("errors.md")))) for _ in range(16)]
 for thread in threads: thread.start()
@@ -102,7 +102,7 @@ def test_every_status_and_code_of_the_table_has_its_answer_with_an_example(told:
 
 @pytest.mark.parametrize("info", PROBLEMS, ids=lambda info: info.code)
 def test_an_error_example_agrees_with_its_class(info: ErrorInfo) -> None:
-    from nodes.errors import StoreError
+    from txstore.errors import StoreError
 
     known = type(StoreError.of(info))
     assert (info.outcome, info.retryable) == (known.outcome, known.retryable) or known is StoreError

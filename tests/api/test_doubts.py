@@ -11,11 +11,11 @@ from django.contrib.auth.models import Group, User
 from django.utils import timezone
 
 from monitoring.charts import age_text
-from nodes import ids
-from nodes.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
-from nodes.requests import UNDECIDED, Decision, Doubt, Fate, LocksOn, Transaction, Transactions
 from tests.support.fake_api import KEY, TXN, FakeCluster
-from txstore.models import Operation
+from txstore.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.requests import UNDECIDED, Decision, Doubt, Fate, LocksOn, Transaction, Transactions
+from txstore.server.models import Operation
 
 PAGE = "/admin/in-doubt/"
 RESOLVE = f"{PAGE}{TXN}/resolve/"

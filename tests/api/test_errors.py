@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from nodes import errors as store_errors
-from nodes.errors import ConflictInfo, ErrorInfo, StoreError
 from tests.api.problems import check_problem
 from tests.support.fake_api import TXN, FakeCluster
-from txstore.api.errors import TABLE, problem
+from txstore import errors as store_errors
+from txstore.errors import ConflictInfo, ErrorInfo, StoreError
+from txstore.server.api.errors import TABLE, problem
 
 STORE_ERRORS = sorted(
     (cls for cls in vars(store_errors).values() if isinstance(cls, type) and issubclass(cls, StoreError)),

@@ -8,10 +8,10 @@ import pytest
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
 
-from nodes.errors import NotFound, OutcomeUnknown, Unavailable
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster
-from txstore.models import Operation
+from txstore.errors import NotFound, OutcomeUnknown, Unavailable
+from txstore.server.models import Operation
 
 PATH = "/api/v1/groups/s1/leader"
 

@@ -13,7 +13,7 @@ from monitoring.checks.record import Run, record
 from monitoring.checks.rules import TITLES
 from monitoring.checks.verdicts import Sample
 from monitoring.models import Flip
-from txstore.api.endpoints import health
+from txstore.server.api.endpoints import health
 
 START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 PATH = "/api/v1/health"

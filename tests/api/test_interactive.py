@@ -10,11 +10,11 @@ from django.contrib.auth.models import Group, User
 from jsonschema import Draft202012Validator
 from knox.models import AuthToken
 
-from nodes.errors import BadRequest, Conflict, OutcomeUnknown, TransactionAborted, Unavailable
-from nodes.requests import Column, Result, Statement
 from tests.api.problems import check_problem
 from tests.support.fake_api import KEY, TXN, FakeCluster
-from txstore.api.openapi import document
+from txstore.errors import BadRequest, Conflict, OutcomeUnknown, TransactionAborted, Unavailable
+from txstore.protocol.requests import Column, Result, Statement
+from txstore.server.api.openapi import document
 
 PATH = "/api/v1/transactions"
 OPEN = f"{PATH}/{TXN}"

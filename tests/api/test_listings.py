@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import NotFound, Unavailable
-from nodes.requests import Shard, Table
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster
+from txstore.errors import NotFound, Unavailable
+from txstore.protocol.requests import Shard, Table
 
 
 def test_a_table_is_shown_with_its_values_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:

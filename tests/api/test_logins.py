@@ -13,13 +13,13 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.test import Client
 
-from nodes.helpers.priority import KEEP_PRIORITY
+from nodes.workers.priority import KEEP_PRIORITY
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster
-from txstore.accounts import attempts, hashing
-from txstore.accounts.password_forms import ADDRESS, PERIOD_S, USER, USER_AT_ADDRESS
-from txstore.api.auth import WRONG_TOKENS
-from txstore.config import environment
+from txstore.server.accounts import attempts, hashing
+from txstore.server.accounts.password_forms import ADDRESS, PERIOD_S, USER, USER_AT_ADDRESS
+from txstore.server.api.auth import WRONG_TOKENS
+from txstore.server.config import environment
 
 LOGIN, PASSWORD = "/admin/login/", "right-and-long"
 
@@ -79,7 +79,7 @@ def test_after_too_many_wrong_passwords_the_page_says_when_to_try_again(
 def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
     client: Any, olga: User, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings.PASSWORD_HASHERS = ["txstore.accounts.hashing.Hasher"]
+    settings.PASSWORD_HASHERS = ["txstore.server.accounts.hashing.Hasher"]
     olga.set_password(PASSWORD)
     olga.save()
     monkeypatch.delenv(KEEP_PRIORITY)

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from django.core.management import CommandError
 
-from nodes.errors import NotFound, Unavailable
-from nodes.requests import Nodes
 from tests.api.commands import row, run
 from tests.support.fake_api import FakeCluster, changing, status
-from txstore.models import Operation
-from txstore.operations import progress
+from txstore.errors import NotFound, Unavailable
+from txstore.protocol.requests import Nodes
+from txstore.server.models import Operation
+from txstore.server.operations import progress
 
 
 @pytest.fixture(autouse=True)

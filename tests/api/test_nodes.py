@@ -9,11 +9,11 @@ import pytest
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
 
-from nodes.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
-from nodes.requests import Nodes
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster, changing
-from txstore.models import Operation
+from txstore.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
+from txstore.protocol.requests import Nodes
+from txstore.server.models import Operation
 
 NODES = "/api/v1/nodes"
 

@@ -8,12 +8,12 @@ import pytest
 from django.contrib.auth.models import Group, User
 from kombu.exceptions import OperationalError
 
-from nodes.errors import Forbidden, OutcomeUnknown, Unavailable
-from nodes.requests import Nodes
 from tests.support.fake_api import FakeCluster
-from txstore.models import Operation, Order
-from txstore.operations import audit, orders
-from txstore.operations.tasks import carry_out
+from txstore.errors import Forbidden, OutcomeUnknown, Unavailable
+from txstore.protocol.requests import Nodes
+from txstore.server.models import Operation, Order
+from txstore.server.operations import audit, orders
+from txstore.server.operations.tasks import carry_out
 
 
 @pytest.fixture(autouse=True)

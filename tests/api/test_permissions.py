@@ -8,11 +8,11 @@ import pytest
 from django.contrib.auth.models import Group, Permission, User
 from knox.models import AuthToken
 
-from nodes import ids
-from nodes.errors import BadRequest, Forbidden, NotSupported
 from tests.api.problems import check_problem
 from tests.support.fake_api import KEY, TXN, FakeCluster
-from txstore.models import Operation
+from txstore.errors import BadRequest, Forbidden, NotSupported
+from txstore.protocol import ids
+from txstore.server.models import Operation
 
 FOREIGN = Forbidden("the transaction belongs to another user")
 READING = ["cluster", "tables", "tables/accounts", "shards", f"transactions/{TXN}"]

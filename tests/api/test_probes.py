@@ -9,7 +9,7 @@ import pytest
 
 from monitoring import brief_http
 from tests.support.receiver import receiving
-from txstore.worker import probes
+from txstore.server.worker import probes
 
 pytestmark = pytest.mark.django_db
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import User
 
-from txstore.pages import docs
+from txstore.server.pages import docs
 
 BEYOND = "9" * 30
 

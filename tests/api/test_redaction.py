@@ -9,8 +9,11 @@ from django.contrib.auth.models import Permission, User
 
 from monitoring.redaction import without_contents
 from monitoring.views import READ as READ_OF_THE_PAGES
-from nodes import ids
-from nodes.requests import (
+from tests.support.addresses import SAMPLES, addresses
+from tests.support.fake_admin import status
+from tests.support.fake_api import TXN, FakeCluster
+from txstore.protocol import ids
+from txstore.protocol.requests import (
     ABORTED,
     Decision,
     Doubt,
@@ -22,11 +25,8 @@ from nodes.requests import (
     Transaction,
     Transactions,
 )
-from nodes.workload import Locks, Running, Workload
-from tests.support.addresses import SAMPLES, addresses
-from tests.support.fake_admin import status
-from tests.support.fake_api import TXN, FakeCluster
-from txstore.models import READ
+from txstore.protocol.workload import Locks, Running, Workload
+from txstore.server.models import READ
 
 SECRET = "471147"
 OTHER = ids.to_text(ids.mint(9 << 16, 2, 1, 2, "c1", b"abc"))

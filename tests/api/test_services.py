@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import Group, User
 
-from nodes.errors import Forbidden, TooLarge
-from txstore.services import registry
+from txstore.errors import Forbidden, TooLarge
+from txstore.server.services import registry
 
 pytestmark = pytest.mark.django_db
 TTL: dict[str, Any] = {"address": "here:1", "kind": "ttl", "path": "/", "ttl_s": 600}
@@ -22,7 +22,7 @@ def user(name: str, group: str) -> User:
 
 def test_an_instance_belongs_to_its_user_and_only_operators_order_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     alice, bob, olga = user("alice", "writers"), user("bob", "writers"), user("olga", "operators")
-    monkeypatch.setattr(registry, "MOST_OF_ONE_USER", 1)
+    monkeypatch.setattr(registry, "MAX_OF_ONE_USER", 1)
     registry.register(alice, "shop", "one", **TTL)
     with pytest.raises(Forbidden):
         registry.register(bob, "shop", "one", **{**TTL, "address": "elsewhere:1"})

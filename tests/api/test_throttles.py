@@ -12,8 +12,8 @@ from knox.models import AuthToken
 
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster
-from txstore.api.throttles import CallerThrottle
-from txstore.config import api_settings
+from txstore.server.api.throttles import CallerThrottle
+from txstore.server.config import api_settings
 
 ONE = {"statements": [{"sql": "SELECT 1"}]}
 

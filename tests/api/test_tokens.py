@@ -12,8 +12,8 @@ from django.utils import timezone
 from knox.models import AuthToken
 
 from tests.api.problems import check_problem
-from txstore.api.auth import memory
-from txstore.api.endpoints import tokens
+from txstore.server.api.auth import memory
+from txstore.server.api.endpoints import tokens
 
 PATH = "/api/v1/tokens"
 

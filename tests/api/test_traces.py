@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import BadRequest, NotFound, Unavailable
-from nodes.requests import (
+from tests.support.fake_api import TXN, FakeCluster
+from txstore.errors import BadRequest, NotFound, Unavailable
+from txstore.protocol.requests import (
     ABORTED,
     COMMITTED,
     Decision,
@@ -20,7 +21,6 @@ from nodes.requests import (
     Transaction,
     Transactions,
 )
-from tests.support.fake_api import TXN, FakeCluster
 
 PATH = "/api/v1/transactions"
 ONE = Transaction(

@@ -12,7 +12,7 @@ from rest_framework.response import Response
 from rest_framework.test import APIRequestFactory
 from rest_framework.views import APIView
 
-from nodes.errors import Conflict, ExpectationFailed, OutcomeUnknown, StoreError
+from txstore.errors import Conflict, ExpectationFailed, OutcomeUnknown, StoreError
 from txstore.transactional import current, on_commit, transactional
 
 

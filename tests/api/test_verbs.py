@@ -11,10 +11,10 @@ from django.db import OperationalError
 
 from monitoring.checks import health
 from monitoring.checks.rules import TITLES
-from nodes.errors import NotFound, Unavailable
-from nodes.requests import Column, Fate, Reply, Request, Result, Statement
 from tests.api.problems import check_problem
 from tests.support.fake_api import KEY, TXN, FakeCluster, status
+from txstore.errors import NotFound, Unavailable
+from txstore.protocol.requests import Column, Fate, Reply, Request, Result, Statement
 
 PATH = "/api/v1/transactions"
 

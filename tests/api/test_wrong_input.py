@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from nodes.limits import MAX_MESSAGE_BYTES
 from tests.api.problems import check_problem
 from tests.support.fake_api import KEY, TXN, FakeCluster
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 PATH = "/api/v1/transactions"
 

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from nodes.client import Cluster, aio
-from nodes.client.surroundings import Surroundings
-from nodes.errors import TransactionAborted
-from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE
 from tests.client.fake_node import SECRET, FakeNode, lost_before_named
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster, aio
+from txstore.client.surroundings import Surroundings
+from txstore.errors import TransactionAborted
+from txstore.protocol.messages import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE
 
 WORDS = {RUN: "run", COMMIT: "commit", ROLLBACK: "rollback", SAVE: "save", BACK_TO: "back to"}
 GONE = TransactionAborted("no such transaction is open", sqlstate="25P01")

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.client.surroundings import Address
-from nodes.client.threads import Threads
 from tests.client.blocks import play_blocks
 from tests.client.environments import Awaited, Still, StillLoop, UntimedSocket
 from tests.client.fake_node import SECRET, FakeNode
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.client.surroundings import Address
+from txstore.client.threads import Threads
 
 
 class StillThreads(Still, Threads):

@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from nodes.client import aio
-from nodes.client.aio.streams import Loop
-from nodes.client.surroundings import Socket, Surroundings
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import aio
+from txstore.client.aio.streams import Loop
+from txstore.client.surroundings import Socket, Surroundings
 
 
 class Still(Surroundings):

@@ -15,26 +15,16 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from nodes import ids
-from nodes.client import Cluster
-from nodes.errors import (
+from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.errors import (
     StoreError,
 )
-from nodes.requests import (
-    COMMITTED,
-    Begun,
-    Column,
-    Fate,
-    Reply,
-    Result,
-    Table,
-    Trace,
-    Transactions,
-)
-from nodes.wire.codec import Codec
-from nodes.wire.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
-from nodes.wire.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello, encode_refusal
-from nodes.wire.protocol import (
+from txstore.protocol import ids
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello, encode_refusal
+from txstore.protocol.messages import (
     COMMIT,
     RUN,
     AskFate,
@@ -59,7 +49,17 @@ from nodes.wire.protocol import (
     TransactionsAre,
     Within,
 )
-from tests.support.waiting import eventually
+from txstore.protocol.requests import (
+    COMMITTED,
+    Begun,
+    Column,
+    Fate,
+    Reply,
+    Result,
+    Table,
+    Trace,
+    Transactions,
+)
 
 SECRET = b"the secret of this test"
 

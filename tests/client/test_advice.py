@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nodes.client.health import SPREAD_S
 from tests.client.environments import Still
 from tests.client.fake_node import FakeNode
+from txstore.client.health import SPREAD_S
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Any]

@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 import uvloop
 
-from nodes.client import aio
-from nodes.errors import Unavailable
 from tests.client.fake_node import (
     SECRET,
     FakeNode,
@@ -23,6 +21,8 @@ from tests.client.fake_node import (
     silent_after_named,
 )
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import aio
+from txstore.errors import Unavailable
 
 MakeNode = Callable[..., FakeNode]
 Play = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]

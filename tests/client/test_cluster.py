@@ -7,23 +7,6 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster, exchange, pool, submission
-from nodes.errors import (
-    AuthenticationFailed,
-    BadRequest,
-    Conflict,
-    ConflictInfo,
-    ConstraintViolation,
-    OutcomeUnknown,
-    ResultsLost,
-    StoreError,
-    TooLarge,
-    TransactionAborted,
-    Unavailable,
-)
-from nodes.requests import EXPIRED, Fate, Request, Statement
-from nodes.wire.frames import MAX_CLIENT_BYTES
-from nodes.wire.protocol import AskFate, Call, Done, StatusIs
 from tests.client.environments import Still
 from tests.client.fake_node import (
     MakeClient,
@@ -43,6 +26,23 @@ from tests.client.fake_node import (
     stopped,
     txn_id,
 )
+from txstore.client import Cluster, exchange, pool, submission
+from txstore.errors import (
+    AuthenticationFailed,
+    BadRequest,
+    Conflict,
+    ConflictInfo,
+    ConstraintViolation,
+    OutcomeUnknown,
+    ResultsLost,
+    StoreError,
+    TooLarge,
+    TransactionAborted,
+    Unavailable,
+)
+from txstore.protocol.frames import MAX_CLIENT_BYTES
+from txstore.protocol.messages import AskFate, Call, Done, StatusIs
+from txstore.protocol.requests import EXPIRED, Fate, Request, Statement
 
 SELECT = Request([Statement("SELECT 1")], 5_000, True)
 
@@ -362,7 +362,7 @@ def test_malformed_addresses_are_refused(addresses: str) -> None:
 
 def test_done_is_accepted_without_a_preceding_named(node: MakeNode, client: MakeClient) -> None:
     def unnamed(talk: Talk, call: Call) -> None:
-        from nodes.requests import Reply, Result
+        from txstore.protocol.requests import Reply, Result
 
         talk.send(Done(call.number, Reply(txn_id(1), "committed", 1, 1, [], [Result()])))
 

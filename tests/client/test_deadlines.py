@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.client.calls import Calls
-from nodes.client.pool import Limits, Pool
-from nodes.client.threads import run
-from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
-from nodes.requests import Request, Statement
-from nodes.wire.credentials import CLIENT, Credential
 from tests.client.fake_node import SECRET, txn_id
 from tests.client.virtual import CALLS, DIALS, FATES, HANDSHAKES, Plan, VirtualSurroundings, World
+from txstore.client.calls import Calls
+from txstore.client.pool import Limits, Pool
+from txstore.client.threads import run
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
+from txstore.protocol.credentials import CLIENT, Credential
+from txstore.protocol.requests import Request, Statement
 
 WRITE = [Statement("UPDATE a SET b = 1", [], 1)]
 KEY = "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"

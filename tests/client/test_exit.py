@@ -12,7 +12,7 @@ import atexit, socket, threading
 
 is_exiting = threading.Event()
 atexit.register(lambda: (is_exiting.set(), daemon.join()))  # this runs after the client's handler
-from nodes.client.threads import Threads, run
+from txstore.client.threads import Threads, run
 
 def dial():
     is_exiting.wait()

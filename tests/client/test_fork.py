@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # Counts the sockets of this process that are connected to the node.
 SOCKETS = """
 import asyncio, os, socket, sys, threading
-from nodes.client import Cluster, aio
+from txstore.client import Cluster, aio
 
 host, _, port = sys.argv[1].rpartition(":")
 

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
-from nodes.client.submission import LEAST_ATTEMPT_S
-from nodes.errors import (
+from tests.client.blocks import GONE, asked, lost
+from tests.client.fake_node import FakeNode, aborted_fate, closes, opened, ran, refused
+from txstore.client.submission import LEAST_ATTEMPT_S
+from txstore.errors import (
     BadRequest,
     Conflict,
     ConflictInfo,
@@ -18,9 +20,7 @@ from nodes.errors import (
     StoreError,
     Unavailable,
 )
-from nodes.wire.protocol import Begin
-from tests.client.blocks import GONE, asked, lost
-from tests.client.fake_node import FakeNode, aborted_fate, closes, opened, ran, refused
+from txstore.protocol.messages import Begin
 
 MakeNode = Callable[..., FakeNode]
 Play = Callable[..., Any]

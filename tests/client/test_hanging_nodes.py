@@ -11,9 +11,6 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster, aio
-from nodes.errors import StoreError
-from nodes.requests import Request, Statement
 from tests.client.environments import Awaited
 from tests.client.fake_node import (
     SECRET,
@@ -30,6 +27,9 @@ from tests.client.fake_node import (
     trickles,
     txn_id,
 )
+from txstore.client import Cluster, aio
+from txstore.errors import StoreError
+from txstore.protocol.requests import Request, Statement
 
 TIMEOUT_S, GRACE_S = 0.5, 1.0  # the grace allows for a busy machine; test_deadlines.py has none
 GREETINGS: list[Any] = [hangs, half_a_hello, closes, trickles]

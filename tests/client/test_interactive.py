@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import BadRequest, ConstraintViolation, NotFound, Unavailable
-from nodes.wire.protocol import Begin
 from tests.client.blocks import asked, lost, play_blocks
 from tests.client.environments import StillLoop
 from tests.client.fake_node import FakeNode, ran, refused, silent, txn_id
+from txstore.errors import BadRequest, ConstraintViolation, NotFound, Unavailable
+from txstore.protocol.messages import Begin
 
 MakeNode = Callable[..., FakeNode]
 Play = Callable[..., Any]

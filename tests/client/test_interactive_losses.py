@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import BadRequest, Conflict, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
 from tests.client.blocks import GONE, asked, lost
 from tests.client.fake_node import FakeNode, aborted_fate, ran, refused
+from txstore.errors import BadRequest, Conflict, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
 
 MakeNode = Callable[..., FakeNode]
 Play = Callable[..., Any]

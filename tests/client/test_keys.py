@@ -9,19 +9,6 @@ from uuid import UUID
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster
-from nodes.errors import (
-    BadRequest,
-    Conflict,
-    ConstraintViolation,
-    KeyReused,
-    NotFound,
-    OutcomeUnknown,
-    Unavailable,
-)
-from nodes.requests import COMMITTED, Reply, Request, Result, Statement
-from nodes.wire.protocol import AskFate, Call, Done
 from tests.client.fake_node import (
     FakeNode,
     Talk,
@@ -36,6 +23,19 @@ from tests.client.fake_node import (
     stopped,
     txn_id,
 )
+from txstore.client import Cluster
+from txstore.errors import (
+    BadRequest,
+    Conflict,
+    ConstraintViolation,
+    KeyReused,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
+from txstore.protocol import ids
+from txstore.protocol.messages import AskFate, Call, Done
+from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Statement
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]

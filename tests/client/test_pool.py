@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import StoreError, Unavailable
 from tests.client.environments import Still
 from tests.client.fake_node import SECRET, FakeNode, Talk, answered, hangs, silent, stopped
+from txstore.client import Cluster
+from txstore.errors import StoreError, Unavailable
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Any]
@@ -178,7 +178,7 @@ def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClie
 def test_a_silent_node_is_abandoned_early_and_its_idle_connections_are_distrusted(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.client.exchange.SILENCE_S", 0.1)
+    monkeypatch.setattr("txstore.client.exchange.SILENCE_S", 0.1)
     n1, n2 = node(1, stopped), node(2)
     cluster = client(n1, n2, timeout=30.0, connect_timeout=0.2)
     assert cluster.query("SELECT 1")[0][0] == 2
@@ -192,7 +192,7 @@ def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A connection that still owes an answer is not reused."""
-    monkeypatch.setattr("nodes.client.exchange.SILENCE_S", 0.05)
+    monkeypatch.setattr("txstore.client.exchange.SILENCE_S", 0.05)
     pings = threading.Semaphore(0)
 
     def late(talk: Talk, call: Any) -> None:

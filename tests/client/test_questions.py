@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import NotFound, OutcomeUnknown, StoreError, Unavailable
-from nodes.wire.protocol import AskFate
 from tests.client.fake_node import FakeNode, aborted_fate, txn_id
+from txstore.client import Cluster
+from txstore.errors import NotFound, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol.messages import AskFate
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.client.bulk import formats, records
-from nodes.client.bulk.layout import Layout
-from nodes.errors import NotSupported, StoreError
+from txstore.client.bulk import formats, records
+from txstore.client.bulk.layout import Layout
+from txstore.errors import NotSupported, StoreError
 
 LAYOUT = Layout("t", [["t", name, name, "text", "text", False, False, None, None, None] for name in "ab"])
 TEXTS = st.text('",\r\n\\. x\ufeff\u2028', max_size=5)
@@ -60,14 +60,14 @@ def test_an_empty_line_is_null_if_there_is_one_column() -> None:
 def test_a_line_that_cannot_be_read_is_named(
     format: str, data: bytes, line: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(records, "MOST_LINE_BYTES", 100)
+    monkeypatch.setattr(records, "MAX_LINE_BYTES", 100)
     with pytest.raises(StoreError) as refused:
         read(format, data)
     assert refused.value.info.detail["line"] == line
 
 
 def test_without_pyarrow_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "nodes.client.bulk.parquet", raising=False)
+    monkeypatch.delitem(sys.modules, "txstore.client.bulk.parquet", raising=False)
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     with pytest.raises(NotSupported, match=r"pip install 'txstore\[parquet\]'"):
         read("parquet", b"")

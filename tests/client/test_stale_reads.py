@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest
-from nodes.requests import Reply
 from tests.client.fake_node import FakeNode
+from txstore.client import Cluster
+from txstore.errors import BadRequest
+from txstore.protocol.requests import Reply
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]

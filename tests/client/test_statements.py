@@ -10,12 +10,12 @@ from uuid import UUID
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.client.statements import statement
-from nodes.errors import BadRequest
-from nodes.requests import MOST_DEPTH, Request, Statement
 from tests.client.fake_node import FakeNode
 from tests.support.samples import nested
+from txstore.client import Cluster
+from txstore.client.statements import statement
+from txstore.errors import BadRequest
+from txstore.protocol.requests import MAX_DEPTH, Request, Statement
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]
@@ -62,7 +62,7 @@ def test_the_error_gives_the_index_of_the_malformed_statement(node: MakeNode, cl
 
 
 @pytest.mark.parametrize(
-    "value", [{1: 2}, [object()], nested(MOST_DEPTH), nested(982), nested(10_000), object()], ids=type
+    "value", [{1: 2}, [object()], nested(MAX_DEPTH), nested(982), nested(10_000), object()], ids=type
 )
 def test_a_parameter_of_an_unsupported_type_is_refused(node: MakeNode, client: MakeClient, value: Any) -> None:
     n1 = node(1)
@@ -85,7 +85,7 @@ def test_types_that_are_sent_as_text_or_bytes_are_accepted() -> None:
 
 
 def test_arrays_and_json_are_accepted() -> None:
-    values = [[1], (1,), {"a": [UUID(int=1), {"b": None}]}, nested(MOST_DEPTH - 1)]
+    values = [[1], (1,), {"a": [UUID(int=1), {"b": None}]}, nested(MAX_DEPTH - 1)]
     assert statement("SELECT 1", values).params == values
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.client import calls
-from nodes.errors import NotFound
-from nodes.wire.protocol import AskTables
 from tests.client.fake_node import MakeClient, MakeNode
+from txstore.client import calls
+from txstore.errors import NotFound
+from txstore.protocol.messages import AskTables
 
 NAMES = ["a", "b", "c", "d", "e"]
 

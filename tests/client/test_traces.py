@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, NotFound, Unavailable
-from nodes.requests import Note
 from tests.client.fake_node import FakeNode, txn_id
+from txstore.client import Cluster
+from txstore.errors import BadRequest, NotFound, Unavailable
+from txstore.protocol.requests import Note
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
-from nodes.errors import BadRequest
-from nodes.wire.protocol import AskFate, AskStatus, Begin, Call, Within
 from tests.client.fake_node import FakeNode, txn_id
+from txstore.errors import BadRequest
+from txstore.protocol import ids
+from txstore.protocol.messages import AskFate, AskStatus, Begin, Call, Within
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Any]

@@ -8,15 +8,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes import ids
-from nodes.client.exchange import LEAST_ANSWER
-from nodes.client.threads import BlockingSocket, run
-from nodes.errors import StoreError, Unavailable
-from nodes.requests import COMMITTED, Reply, Result
-from nodes.wire.codec import Codec
-from nodes.wire.frames import encode_frame
-from nodes.wire.protocol import Done, Failed, Named, ToClient
 from tests.support.waiting import eventually
+from txstore.client.exchange import LEAST_ANSWER
+from txstore.client.threads import BlockingSocket, run
+from txstore.errors import StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import encode_frame
+from txstore.protocol.messages import Done, Failed, Named, ToClient
+from txstore.protocol.requests import COMMITTED, Reply, Result
 
 Pair = tuple[BlockingSocket, socket.socket]
 

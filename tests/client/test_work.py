@@ -8,11 +8,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.client.work import Cancelled, Work
-from nodes.errors import StoreError
 from tests.client.fake_node import SECRET, FakeNode, answered, hangs, named
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.client.work import Cancelled, Work
+from txstore.errors import StoreError
 
 CALL_TIMEOUT_S = 2 * TIMEOUT_S  # a call that is not cancelled outlasts the test
 WRITE = "UPDATE a SET b = 1"

@@ -14,15 +14,26 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from nodes.client.surroundings import Address, Surroundings
-from nodes.client.threads import BlockingTurn
-from nodes.errors import Conflict, TransactionAborted, Unavailable
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, Fate, Reply, Result
-from nodes.wire.codec import Codec
-from nodes.wire.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
-from nodes.wire.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello
-from nodes.wire.protocol import AskFate, AskStatus, Call, Done, Failed, FateIs, FromClient, Named, StatusIs, ToClient
 from tests.client.fake_node import SECRET, txn_id
+from txstore.client.surroundings import Address, Surroundings
+from txstore.client.threads import BlockingTurn
+from txstore.errors import Conflict, TransactionAborted, Unavailable
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello
+from txstore.protocol.messages import (
+    AskFate,
+    AskStatus,
+    Call,
+    Done,
+    Failed,
+    FateIs,
+    FromClient,
+    Named,
+    StatusIs,
+    ToClient,
+)
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, Fate, Reply, Result
 
 requests: Codec[FromClient] = Codec(FromClient)
 answers: Codec[ToClient] = Codec(ToClient)

@@ -6,7 +6,7 @@ import pytest
 
 from nodes.core.membership import Members, NodeFacts, Roster
 from nodes.core.roster import ADD, REMOVE, REPLACE, Order, apply_order
-from nodes.errors import BadRequest, NotFound, StoreError
+from txstore.errors import BadRequest, NotFound, StoreError
 
 N4 = NodeFacts(4, b"4", "127.0.0.1", 7104)
 FOUNDED = Members((1, 2, 3))

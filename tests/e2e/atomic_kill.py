@@ -26,7 +26,7 @@ from tests.support.cluster import NotReady, kept_if_failed, served
 ROUNDS = 25
 KILLS, STRIKES = 40, 2  # kills of programs and of each server per round; 1,000 and 100 in total
 CREW, DEATHS, NAPS = 12, 0.05, 0.01  # the number of processes, and the probabilities per step
-CALM_S, AWAY_S, ROUND_MOST_S = 1.0, 0.5, 120.0  # the longest time between kills, of an outage, and of a round
+CALM_S, AWAY_S, ROUND_MAX_S = 1.0, 0.5, 120.0  # the longest time between kills, of an outage, and of a round
 SETTLED_S = 10.0
 
 
@@ -84,7 +84,7 @@ def play(site: Site, seed: int, tally: Tally, kills: int, strikes: int) -> tuple
     crew = site.program(seed=seed, crew=CREW, kills=kills, deaths=DEATHS, naps=NAPS)
     with ThreadPoolExecutor(1) as beside:
         struck = beside.submit(strike, site, Random(seed), strikes)
-        output, _ = crew.communicate(timeout=ROUND_MOST_S)
+        output, _ = crew.communicate(timeout=ROUND_MAX_S)
         struck.result()
     tally.add(output)
     wrong = [] if crew.returncode == 0 else [f"the programs ended with {crew.returncode}"]

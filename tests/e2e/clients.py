@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from nodes.client import Cluster
-from nodes.errors import HAPPENED, UNKNOWN, StoreError
-from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement
 from tests.e2e.board import Board
 from tests.support import bank, proof
 from tests.support.web import RestClient, RestError
+from txstore.client import Cluster
+from txstore.errors import HAPPENED, UNKNOWN, StoreError
+from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
 
 RESOLVE_S = 60.0
 SHORT_TIMEOUT_MS, LONG_TIMEOUT_MS = 400, 10_000
@@ -120,7 +120,7 @@ class Transferer(Worker):
 
     @abstractmethod
     def ask(self, transaction: str, fence: bool) -> str:
-        """Returns the state as nodes.requests names it. The caller retries after StoreError or RestError."""
+        """Returns the state as txstore.protocol.requests names it. The caller retries after StoreError or RestError."""
 
     def _resolve(self, transaction: str, number: int) -> tuple[str, str]:
         """Returns (COMMITTED or ABORTED, "fate" or "fence") after checking the ledger, or reports a violation."""

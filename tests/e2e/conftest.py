@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser
 
-from nodes.client import Cluster
 from tests.support.browser import chromium
 from tests.support.cluster import LocalCluster
 from tests.support.web import WebServer
+from txstore.client import Cluster
 
 
 @pytest.fixture(scope="module")

@@ -22,14 +22,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from nodes.errors import StoreError
-from nodes.wire.credentials import CLIENT, NODE, OPERATOR
 from tests.e2e.histories import FaultyCluster
 from tests.e2e.kill import Conductor, Round
 from tests.support.clocks import ClockedCluster
 from tests.support.cluster import NotReady, kept_if_failed
 from tests.support.small_disk import filled, mounted
-from txstore.config.home import Home
+from txstore.errors import StoreError
+from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
+from txstore.server.config.home import Home
 
 FAULT_S = 6.0
 HEALS_S = 60.0  # a slower recovery is a violation

@@ -28,15 +28,15 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from nodes.client import Cluster
 from nodes.core.txn.steps import ANSWERED
-from nodes.errors import StoreError
 from tests.e2e import elections, writers
 from tests.e2e.kill import REST_S
 from tests.e2e.rounds import BACK_S, KILL, STOP, Calm, Round, missed_by, summary
 from tests.e2e.writers import BARE, KEYED, PROBES, SHARD, TRANSFER, Aim, AimedBoard, Party, Told, Write
 from tests.support import bank
 from tests.support.cluster import LocalCluster, NotReady, kept_if_failed
+from txstore.client import Cluster
+from txstore.errors import StoreError
 
 LOAD_CLIENTS, FULL = 16, 1_000_000.0
 CALM_S, TIMEOUT_S, SPREAD_S = 1.0, 60.0, 20.0

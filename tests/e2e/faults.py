@@ -15,15 +15,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes.client.connection import Connection
-from nodes.client.threads import Threads, run
-from nodes.errors import StoreError
-from nodes.requests import Reply
-from nodes.wire.protocol import Call, Done, ToClient
 from tests.e2e.board import Board
 from tests.e2e.clients import Freshness
 from tests.support import bank
 from tests.support.cluster import LocalCluster
+from txstore.client.connection import Connection
+from txstore.client.threads import Threads, run
+from txstore.errors import StoreError
+from txstore.protocol.messages import Call, Done, ToClient
+from txstore.protocol.requests import Reply
 
 KILL, STOP = "kill -9", "stop 10 s"
 RANDOM, ORACLE, TWO_PHASE, ALL = "random node", "c1's leader", "2PC leader", "all nodes"

@@ -22,15 +22,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from nodes.client import Cluster
-from nodes.errors import StoreError, Unavailable
-from nodes.requests import Reply
 from tests.e2e import clients, faults
 from tests.e2e.board import Board
-from tests.e2e.observer import IN_DOUBT_MOST_MS, Collector, Observer
+from tests.e2e.observer import IN_DOUBT_MAX_MS, Collector, Observer
 from tests.support import bank, proof
 from tests.support.cluster import LocalCluster, NotReady, kept_if_failed
 from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.errors import StoreError, Unavailable
+from txstore.protocol.requests import Reply
 
 NATIVES, RESTS = 4, 3
 WORST_S, MEDIAN_S = 3.0, 1.5
@@ -180,7 +180,7 @@ class Conductor:
 
     def wait_resolved(self, seen: Round) -> None:
         """Checks that no transaction stays in doubt while the cluster is healthy and the clients pause."""
-        deadline = time.monotonic() + IN_DOUBT_MOST_MS / 1000
+        deadline = time.monotonic() + IN_DOUBT_MAX_MS / 1000
         count = -1
         while count and time.monotonic() < deadline:
             time.sleep(0.1)
@@ -189,7 +189,7 @@ class Conductor:
             except StoreError:
                 count = -1
         if count:
-            seen.violations.append(f"{count} in doubt, {IN_DOUBT_MOST_MS} ms after the clients came to rest")
+            seen.violations.append(f"{count} in doubt, {IN_DOUBT_MAX_MS} ms after the clients came to rest")
 
     def judge(self, seen: Round) -> None:
         """Checks the accounts, the new ledger entries and the ledger's size on one snapshot."""

@@ -15,12 +15,12 @@ from itertools import pairwise
 from pathlib import Path
 from random import Random
 
-from nodes.client import Cluster
 from tests.support.cluster import ROOT, LocalCluster, served
 from tests.support.processes import tied_to_us
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.worker.election import NAME
+from txstore.client import Cluster
+from txstore.server.worker.election import NAME
 
 TTL_S, TIMEOUT_S = 0.5, 60.0
 CHECK_EVERY_S = 5.0
@@ -28,8 +28,8 @@ CHECK_EVERY_S = 5.0
 HOLDER = f"""
 import itertools, sys
 from docs.examples.home import addresses_and_secret
-from nodes.client import Cluster
-from nodes.errors import LockLost
+from txstore.client import Cluster
+from txstore.errors import LockLost
 
 addresses, secret = addresses_and_secret()
 cluster = Cluster.connect(addresses, secret=secret, timeout={TIMEOUT_S})

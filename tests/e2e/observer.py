@@ -8,13 +8,13 @@ import time
 from collections import Counter
 from typing import Any
 
-from nodes.errors import HAPPENED, UNKNOWN, StoreError
 from tests.e2e.board import Board
 from tests.support.cluster import LocalCluster, number_of
 from tests.support.proof import COMMITTED, Transfer
+from txstore.errors import HAPPENED, UNKNOWN, StoreError
 
 STATUS_EVERY_S = 0.2
-IN_DOUBT_MOST_MS = 5000
+IN_DOUBT_MAX_MS = 5000
 
 
 class Collector(threading.Thread):
@@ -119,10 +119,10 @@ class Observer(threading.Thread):
     def in_doubt(self, since: float, majority_at: float) -> tuple[int, list[str]]:
         """Returns the highest in-doubt age in milliseconds since `since`, and the violations.
 
-        Transactions from a time without a majority get IN_DOUBT_MOST_MS after `majority_at` to be resolved.
+        Transactions from a time without a majority get IN_DOUBT_MAX_MS after `majority_at` to be resolved.
         """
         ages = [(at, oldest) for at, count, oldest in self.ages if at >= since and count]
-        judged_from = majority_at + IN_DOUBT_MOST_MS / 1000
-        late = [oldest for at, oldest in ages if oldest > IN_DOUBT_MOST_MS and at > judged_from]
+        judged_from = majority_at + IN_DOUBT_MAX_MS / 1000
+        late = [oldest for at, oldest in ages if oldest > IN_DOUBT_MAX_MS and at > judged_from]
         words = [f"in doubt for {max(late)} ms with a majority there"] if late else []
         return max((oldest for _, oldest in ages), default=0), words

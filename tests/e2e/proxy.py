@@ -18,9 +18,9 @@ from typing import Any
 
 import msgspec
 
-from nodes.wire.credentials import NODE
-from nodes.wire.frames import LENGTH_BYTES
 from tests.support.cluster import HOST
+from txstore.protocol.credentials import NODE
+from txstore.protocol.frames import LENGTH_BYTES
 
 HANDSHAKE_FRAMES = 3
 REPEATED_WITHIN_S = 0.2

@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from multiprocessing.context import SpawnContext
 from typing import NamedTuple
 
-from nodes import ids
-from nodes.client import Cluster
-from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
-from nodes.requests import ABORTED, COMMITTED, Request, Statement
 from tests.e2e.board import Board
 from tests.e2e.clients import RESOLVE_S, Crew, Worker
 from tests.e2e.observer import Collector
 from tests.support import bank
+from txstore.client import Cluster
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, Request, Statement
 
 LOAD, SHARD, TRANSFER, KEYED, BARE = "load", "shard", "transfer", "keyed", "bare"
 PROBES = {SHARD: 4, TRANSFER: 4, KEYED: 3, BARE: 3}
@@ -66,7 +66,7 @@ class AimedBoard(Board):
 
 
 class Write(NamedTuple):
-    """Records a finished write of the client at `place`. `outcome` is as in nodes.errors, and `answered` means that no
+    """Records a finished write of the client at `place`. `outcome` is as in txstore.errors, and `answered` means that no
     fence was needed. `changes` lists its effects as (table, row, amount)."""
 
     kind: str
@@ -134,7 +134,7 @@ class Writer(Worker):
         self._write(self.through(lost), request, [("counters", row, 1)])
 
     def transfer(self, lost: int, shards: tuple[int, int], key: str) -> None:
-        amount = self.rng.randint(1, bank.MOST_MOVED)
+        amount = self.rng.randint(1, bank.MAX_MOVED)
         source, target = (self.rng.choice(self.party.rows[shard]) for shard in shards)
         debit, credit, _ = bank.Transfer(0, source, target, amount).statements()
         changes = [("accounts", source, -amount), ("accounts", target, amount)]

@@ -8,9 +8,9 @@ import pytest
 
 from monitoring.checks import canary
 from monitoring.checks.canary import FILL, LOOK, MOVE, ROWS, SUM, Canary
-from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError, Unavailable
-from nodes.requests import COMMITTED, Fate, Reply, Request, Result
-from nodes.workload import MAKE_CANARY
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol.requests import COMMITTED, Fate, Reply, Request, Result
+from txstore.protocol.workload import MAKE_CANARY
 
 TXN = "t" + "a" * 40
 

@@ -15,9 +15,9 @@ from monitoring.history.models import Anomaly, Rollup
 from monitoring.history.store import DAY, HOUR, MINUTE, STEP, Period
 from monitoring.metrics import recent
 from nodes.metrics.definitions import METRICS
-from nodes.metrics.samples import sample
 from tests.support.fake_admin import cluster as cluster
 from tests.support.fake_admin import node, status
+from txstore.protocol.samples import sample
 
 pytestmark = pytest.mark.django_db
 T0 = 1_767_225_600  # 2026-01-01 00:00

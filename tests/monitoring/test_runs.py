@@ -11,8 +11,8 @@ from monitoring.checks import collect
 from monitoring.checks.record import standings
 from monitoring.checks.runs import run_check
 from monitoring.models import CheckResult, Flip
-from nodes.errors import Conflict, ConflictInfo, Unavailable
 from tests.support.statuses import node, status
+from txstore.errors import Conflict, ConflictInfo, Unavailable
 
 pytestmark = pytest.mark.django_db
 

@@ -12,7 +12,7 @@ from monitoring.metrics.window import Window
 from monitoring.models import Scrape
 from monitoring.workload import metrics
 from monitoring.workload.models import ShardUsage, StatementUsage
-from nodes.metrics.samples import Histogram, Sample, sample
+from txstore.protocol.samples import Histogram, Sample, sample
 
 
 def of_node(node: str, count: float, starts: int = 1, uptime_s: float = 0) -> list[Sample]:

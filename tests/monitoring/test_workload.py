@@ -13,8 +13,8 @@ from django.utils import timezone
 
 from monitoring.workload import ranking, record, running, views
 from monitoring.workload.models import KeyUsage, StatementUsage
-from nodes import ids
-from nodes.workload import KeyCounts, Locks, Period, Running, ShardCounts, StatementCounts, Workload
+from txstore.protocol import ids
+from txstore.protocol.workload import KeyCounts, Locks, Period, Running, ShardCounts, StatementCounts, Workload
 
 pytestmark = pytest.mark.django_db
 A, B, C, D = (ids.to_text(ids.mint(1 << 20, 1, 1, number, "c1", b"abc")) for number in range(4))
@@ -72,7 +72,7 @@ def test_a_period_that_two_workers_fetch_counts_once() -> None:
 
 def test_a_full_bucket_keeps_its_heaviest_rows() -> None:
     record.copy(answering(keys=tuple(KeyCounts("accounts", str(n), n) for n in range(600))), timezone.now())
-    assert set(KeyUsage.objects.values_list("calls", flat=True)) == set(range(600 - record.MOST_ROWS, 600))
+    assert set(KeyUsage.objects.values_list("calls", flat=True)) == set(range(600 - record.MAX_ROWS, 600))
 
 
 @pytest.mark.parametrize("path", ["running/", "running/live/", "statements/", "tables/", "tables/live/"])

@@ -21,7 +21,7 @@ from pathlib import Path
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from nodes.mirror.server import installation
+from nodes.postgres.server import installation
 from tests.support.reference import reference
 from tests.support.sql_server import SqlServer, site
 

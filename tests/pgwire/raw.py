@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from tests.support.waiting import TIMEOUT_S
-from txstore.pgwire.wire.messages import Fields, cells, framed, strings
+from txstore.server.pgwire.wire.messages import Fields, cells, framed, strings
 
 SYNC, FLUSH = framed(b"S"), framed(b"H")
 

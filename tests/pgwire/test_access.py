@@ -23,9 +23,9 @@ from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query, s
 from tests.support.cluster import HOST, free_ports
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.pgwire.server import MOST_STRANGERS
-from txstore.pgwire.wire import startup as limits
-from txstore.pgwire.wire.messages import framed, strings
+from txstore.server.pgwire.server import MAX_STRANGERS
+from txstore.server.pgwire.wire import startup as limits
+from txstore.server.pgwire.wire.messages import framed, strings
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", 1_000))  # `make protocol-fuzz` sets more
 SAMPLES = [
@@ -137,7 +137,7 @@ def test_silent_strangers_cannot_keep_others_out(server: SqlServer) -> None:
     with ExitStack() as stack:
         strangers = [
             stack.enter_context(socket.create_connection((HOST, server.port), TIMEOUT_S, ("127.0.0.9", 0)))
-            for _ in range(MOST_STRANGERS + 10)
+            for _ in range(MAX_STRANGERS + 10)
         ]
         server.connect("reader").close()
         for each in strangers:

@@ -13,7 +13,7 @@ from psycopg import pq
 
 from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
-from txstore.pgwire.wire.messages import framed, strings
+from txstore.server.pgwire.wire.messages import framed, strings
 
 Both = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
 

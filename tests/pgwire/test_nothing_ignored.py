@@ -15,8 +15,8 @@ from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, q
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long
 from tests.support.waiting import eventually
-from txstore.pgwire.commands import split
-from txstore.pgwire.wire.messages import framed
+from txstore.server.pgwire.commands import split
+from txstore.server.pgwire.wire.messages import framed
 
 Connection = psycopg.Connection[Any]
 

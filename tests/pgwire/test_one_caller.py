@@ -15,8 +15,8 @@ import pytest
 from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
-from txstore.pgwire.turns import TURN_S, Turns
-from txstore.pgwire.wire.messages import framed
+from txstore.server.pgwire.turns import TURN_S, Turns
+from txstore.server.pgwire.wire.messages import framed
 
 ARRAY = "SELECT string_to_array(repeat('::,', 100000) || '::', ',')::inet[]"
 WIDE = "SELECT chr(128512) || repeat('x', 1000000) FROM generate_series(1, 8)"

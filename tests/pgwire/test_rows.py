@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from nodes.requests import Result
-from txstore.pgwire.store.rows import Rows, size_of
+from txstore.protocol.requests import Result
+from txstore.server.pgwire.store.rows import Rows, size_of
 
 
 def test_a_cursor_reports_its_size_after_each_page_that_it_loads() -> None:

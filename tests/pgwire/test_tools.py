@@ -18,7 +18,7 @@ import pytest
 import sqlalchemy
 from sqlalchemy import orm
 
-from nodes.mirror.server import installation
+from nodes.postgres.server import installation
 from tests.support.cluster import ROOT
 from tests.support.docs import examples
 from tests.support.sql_server import SqlServer

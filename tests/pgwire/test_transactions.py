@@ -17,12 +17,12 @@ import psycopg
 import pytest
 from psycopg import errors
 
-from nodes.errors import OutcomeUnknown
 from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
 from tests.support.sql_server import PASSWORD, SqlServer, site
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.pgwire.errors import fields_of
+from txstore.errors import OutcomeUnknown
+from txstore.server.pgwire.errors import fields_of
 
 Connection = psycopg.Connection[Any]
 

@@ -14,8 +14,8 @@ import pytest
 from psycopg.types.enum import EnumInfo, register_enum
 
 from tests.support.sql_server import SqlServer, site
-from txstore.pgwire.store.user_types import MOST_PARTS
-from txstore.pgwire.wire.types import MOST_DEPTH
+from txstore.server.pgwire.store.user_types import MAX_PARTS
+from txstore.server.pgwire.wire.types import MAX_DEPTH
 
 TYPES = """CREATE TYPE mood AS ENUM ('fine', 'cr\u00f6ss'); CREATE DOMAIN small AS int CHECK (VALUE < 10);
     CREATE TYPE entry AS (moods mood[], size small, note text, day date); CREATE TYPE page AS (top entry, rest entry[]);
@@ -71,9 +71,9 @@ def test_a_name_in_upper_case_does_not_make_a_type_built_in(connection: psycopg.
 def test_nested_types_cannot_make_a_small_value_huge(connection: psycopg.Connection[Any]) -> None:
     """Each level doubles the quotes in the text of a value."""
     connection.execute("CREATE TYPE level0 AS (a text)")
-    for depth in range(1, MOST_DEPTH + 1):
+    for depth in range(1, MAX_DEPTH + 1):
         connection.execute(f"CREATE TYPE level{depth} AS (a level{depth - 1})")
-    oids = [connection.execute(f"SELECT 'level{it}'::regtype::oid").fetchone()[0] for it in range(MOST_DEPTH + 1)]
+    oids = [connection.execute(f"SELECT 'level{it}'::regtype::oid").fetchone()[0] for it in range(MAX_DEPTH + 1)]
 
     def error(text: bytes, depth: int) -> str:
         for oid in [25, *oids[:depth]]:
@@ -82,8 +82,8 @@ def test_nested_types_cannot_make_a_small_value_huge(connection: psycopg.Connect
         return result.error_message.decode()
 
     assert error(b'"', 3) == ""
-    assert "cast" in error(b"a", MOST_DEPTH)
-    assert "binary" in error(b'"' * 1_000_000, MOST_DEPTH - 2)
+    assert "cast" in error(b"a", MAX_DEPTH)
+    assert "binary" in error(b'"' * 1_000_000, MAX_DEPTH - 2)
 
 
 @pytest.mark.parametrize(("depth", "copies"), [(4, 1), (2, 50)])
@@ -99,7 +99,7 @@ def test_nested_arrays_cannot_make_a_value_huge(connection: psycopg.Connection[A
 
 
 def test_types_with_very_many_fields_have_only_the_text_format(connection: psycopg.Connection[Any]) -> None:
-    fields = ", ".join(f"f{number} int" for number in range(MOST_PARTS // 2))
+    fields = ", ".join(f"f{number} int" for number in range(MAX_PARTS // 2))
     connection.execute(f"CREATE TYPE wide AS ({fields}); CREATE TYPE wider AS (wide wide, {fields})")
     assert connection.execute("SELECT NULL::wide", binary=True).fetchall() == [(None,)]
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="use the text format"):

@@ -11,14 +11,14 @@ import psycopg
 import pytest
 from psycopg.errors import ProgramLimitExceeded
 
-from nodes.client import Cluster
-from nodes.limits import MAX_ROW_BYTES
 from tests.support.cluster import LocalCluster, served
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S
-from txstore.backups.jobs import Jobs
-from txstore.backups.restoring import restore
-from txstore.backups.saving import back_up
+from txstore.client import Cluster
+from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.server.backups.jobs import Jobs
+from txstore.server.backups.restoring import restore
+from txstore.server.backups.saving import back_up
 
 Connection = psycopg.Connection[Any]
 

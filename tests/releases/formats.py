@@ -14,17 +14,18 @@ from typing import Any
 import apsw
 from msgspec import inspect
 
-from nodes import ids
 from nodes.core.membership import Members
 from nodes.core.txn import entries
 from nodes.core.txn.messages import KeyRecord
-from nodes.requests import Result
 from nodes.runtime import messages
 from nodes.runtime.node import open_store
 from nodes.sql.keys import shard_slot
 from nodes.sql.schema import TableDef
-from nodes.storage import segments, sqlite_store
-from nodes.wire import frames, handshake, protocol
+from nodes.storage import segments
+from nodes.storage.sqlite import store
+from txstore.protocol import frames, handshake, ids
+from txstore.protocol import messages as protocol
+from txstore.protocol.requests import Result
 
 KEYS = {"INT": 7, "BIGINT": -(2**40), "TEXT": "é", "BOOLEAN": True, "BYTEA": b"\xff"}
 
@@ -69,7 +70,7 @@ def describe() -> dict[str, Any]:
         "wire": [shape(kind) for kind in wire],
         "stored": [shape(kind) for kind in (*journal, entries.OutcomeRecord, KeyRecord, TableDef, Result)],
         "fixed": {
-            "format numbers": [frames.FORMAT, segments.FORMAT, sqlite_store.FORMAT],
+            "format numbers": [frames.FORMAT, segments.FORMAT, store.FORMAT],
             "frame": frames.encode_frame(b"body").hex(),
             "segment header": segments.encode_header(3, 2, 1).hex(),
             "transaction id": ids.to_text(ids.mint(1, 2, 3, 4, "c1", b"abc", 5)),

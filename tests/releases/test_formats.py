@@ -16,12 +16,12 @@ from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 
 from nodes.runtime.messages import VOCABULARY
-from nodes.version import VERSION
-from nodes.wire.frames import MAX_HANDSHAKE_BYTES
-from nodes.wire.vocabulary import can_answer, fields_of
 from tests.releases import PREVIOUS, formats, unpack_previous
 from tests.support.tidy import ROOT
-from txstore.config.home import Home, HomeError
+from txstore.protocol.capabilities import can_answer, fields_of
+from txstore.protocol.frames import MAX_HANDSHAKE_BYTES
+from txstore.server.config.home import Home, HomeError
+from txstore.version import VERSION
 
 # The upgrade writes its record once all nodes run this version. Everything else needs `is_upgraded`. Only a Change sets
 # the new fields of a table, and tests/sim/test_upgrading.py shows that none is sent before.

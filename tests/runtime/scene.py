@@ -11,15 +11,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from nodes.client.connection import Connection as ClientConnection
-from nodes.client.threads import Threads, run
-from nodes.errors import AuthenticationFailed
 from nodes.network.transport import Connection, Limits, Transport
-from nodes.wire.codec import Codec
-from nodes.wire.frames import FORMAT, LENGTH_BYTES, Splitter, encode_frame
-from nodes.wire.handshake import CLIENT, NODE, OPERATOR, Handshake, Hello, decode_last_words
 from tests.support import cluster
 from tests.support.waiting import TIMEOUT_S
+from txstore.client.connection import Connection as ClientConnection
+from txstore.client.threads import Threads, run
+from txstore.errors import AuthenticationFailed
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import FORMAT, LENGTH_BYTES, Splitter, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, OPERATOR, Handshake, Hello, decode_last_words
 
 CLUSTER = b"cluster 1"
 SECRETS = {NODE: b"sesame, node", CLIENT: b"open sesame", OPERATOR: b"sesame, at once"}

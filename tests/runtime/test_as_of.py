@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from nodes.core.oracle import at_ms
-from nodes.errors import BadRequest
 from nodes.gateway.as_of import AsOf, parse
+from txstore.errors import BadRequest
 
 NOON_MS = 1_795_780_800_000  # 2026-11-27T12:00:00Z
 

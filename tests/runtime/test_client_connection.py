@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from nodes.client.aio.streams import Loop
-from nodes.client.connection import Connection, Ended, Unreachable
-from nodes.client.threads import Threads, run
-from nodes.errors import AuthenticationFailed
 from tests.runtime.scene import SECRET, Node, Scene, free_ports, requests, running
 from tests.support.waiting import TIMEOUT_S
+from txstore.client.aio.streams import Loop
+from txstore.client.connection import Connection, Ended, Unreachable
+from txstore.client.threads import Threads, run
+from txstore.errors import AuthenticationFailed
 
 
 class Form:

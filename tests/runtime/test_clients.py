@@ -12,16 +12,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes import ids
-from nodes.errors import ErrorInfo, StoreError, Unavailable
 from nodes.gateway.attempts import HOME
-from nodes.requests import MOST_DEPTH, Reply, Request, Statement
 from nodes.runtime.clients import Clients
 from nodes.runtime.load import Load
 from nodes.runtime.messages import answers
-from nodes.wire.credentials import CLIENT, OPERATOR
-from nodes.wire.protocol import AskStatus, Call, Done, Failed, Named, Within
 from tests.support.samples import nested
+from txstore.errors import ErrorInfo, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.credentials import CLIENT, OPERATOR
+from txstore.protocol.messages import AskStatus, Call, Done, Failed, Named, Within
+from txstore.protocol.requests import MAX_DEPTH, Reply, Request, Statement
 
 SECRETS = {CLIENT: b"the secret of clients", OPERATOR: b"the secret of operators"}
 REPLY = Reply("t1", "committed", 7, 1, ["s1"], [])
@@ -111,7 +111,7 @@ def failure(line: Line) -> ErrorInfo:
     return told.error
 
 
-@pytest.mark.parametrize("params", [[1, nested(MOST_DEPTH)], [{1: 1}], {"a": [{"b": msgspec.msgpack.Ext(1, b"")}]}])
+@pytest.mark.parametrize("params", [[1, nested(MAX_DEPTH)], [{1: 1}], {"a": [{"b": msgspec.msgpack.Ext(1, b"")}]}])
 def test_a_parameter_that_is_no_value_is_refused_before_it_is_encoded(params: Any) -> None:
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
     for message in (Call(7, Request(statements, key="a key")), Within(7, "t1", 0, statements=statements)):

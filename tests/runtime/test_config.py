@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodes.runtime.config import VARIABLES, Config, ConfigError, from_environment, load
-from nodes.wire.credentials import CLIENT, FILES, NODE, OPERATOR
+from txstore.protocol.credentials import CLIENT, FILES, NODE, OPERATOR
 
 FILE = """\
 node = 2

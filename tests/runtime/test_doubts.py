@@ -5,15 +5,15 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from nodes import ids
 from nodes.core.locks import IX, LockTable, X
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.entries import DecideTxn
 from nodes.core.txn.shard import Shard
 from nodes.reports import doubts
-from nodes.requests import Decision, Doubt, LocksOn
 from nodes.runtime.messages import DoubtFacts, NodeDoubtsAre
+from txstore.protocol import ids
+from txstore.protocol.requests import Decision, Doubt, LocksOn
 
 HELD, WAITS, LATER = (ids.mint(n << 16, n, 1, n, "c1", b"abc") for n in (1, 2, 3))
 

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.core.txn.messages import FateKnown
-from nodes.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
 from nodes.gateway.inquiries import GATEWAY_SHARE, GATEWAY_TICKS, Inquiries
 from nodes.gateway.relays import AGAIN_TICKS, Relays
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Fate
 from nodes.runtime.messages import GatewayTells, Relay, Relayed
-from nodes.wire.protocol import COMMIT, RUN, Within
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, RUN, Within
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Fate
 
 CLUSTER = b"cluster 1"
 TXN = ids.mint(1 << 20, 2, 1, 1, "c1", CLUSTER)

@@ -10,12 +10,11 @@ from msgspec import Raw, msgpack
 
 from nodes.core.oracle import at_ms
 from nodes.core.txn.messages import BEHIND, STALE, AskClosed, ClosedIs, SnapshotRead, SnapshotRefused, SnapshotRows
-from nodes.errors import BadRequest
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.follower_reads import (
     GIVEN_UP_TICKS,
     LEAST_TICKS,
-    MOST_TICKS,
+    MAX_TICKS,
     WANTED_TICKS,
     Closed,
     ClosedTimestamps,
@@ -24,6 +23,7 @@ from nodes.gateway.follower_reads import (
 )
 from nodes.gateway.reads import Reads
 from nodes.sql.schema import Fragment, ShardRows
+from txstore.errors import BadRequest
 
 TICK_MS = 50
 SECOND = Wanted(1_000, 0)
@@ -207,7 +207,7 @@ def test_past_reads_accept_any_staleness_and_keep_the_updates_running(around: Ar
     around.stood_still_ms = 3_600_000
     assert known.find_past(BOTH, 1) is not None
     asked = len(around.to_leaders)
-    pass_ticks(around, known, MOST_TICKS)
+    pass_ticks(around, known, MAX_TICKS)
     around.askers.pop()(200)
     assert around.to_leaders[asked:] == [(shard, AskClosed(1, 200)) for shard in BOTH]
 

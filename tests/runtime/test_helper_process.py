@@ -6,12 +6,12 @@ import socket
 import subprocess
 import sys
 
-from nodes.helpers.tasks import Task, task_frame
-from nodes.mirror.work import WarmUp
+from nodes.postgres.work import WarmUp
+from nodes.workers.tasks import Task, task_frame
 from tests.support.cluster import ROOT
 from tests.support.waiting import TIMEOUT_S
 
-HELPER = "import socket; from nodes.helpers.process import serve; serve(socket.socket(fileno=0))"
+HELPER = "import socket; from nodes.workers.process import serve; serve(socket.socket(fileno=0))"
 
 
 def test_a_closed_socket_is_not_reported_as_a_bug_of_the_task() -> None:

@@ -17,14 +17,14 @@ import msgspec
 import pytest
 
 from nodes.core.work import ReadRows
-from nodes.errors import StoreError
-from nodes.helpers import backend, debts, pool
-from nodes.helpers import helper as helper_module
-from nodes.helpers.pool import Helpers
-from nodes.helpers.priority import KEEP_PRIORITY, LOWEST, SESSION_NICENESS, Watched
-from nodes.helpers.tasks import Answer, Connected, MergeRows, Ready, Task, Upkeep, replies
-from nodes.wire.frames import encode_frame
+from nodes.workers import backend, debts, pool
+from nodes.workers import helper as helper_module
+from nodes.workers.pool import Helpers
+from nodes.workers.priority import KEEP_PRIORITY, LOWEST, SESSION_NICENESS, Watched
+from nodes.workers.tasks import Answer, Connected, MergeRows, Ready, Task, Upkeep, replies
 from tests.support.waiting import TIMEOUT_S, eventually_async
+from txstore.errors import StoreError
+from txstore.protocol.frames import encode_frame
 
 TASK = Task("", MergeRows([], {}))
 SCAN = Task("", ReadRows([], 0))
@@ -152,7 +152,7 @@ def test_a_long_task_lowers_its_helper_which_then_serves_only_heavy_users(monkey
 @pytest.mark.parametrize("share", [0.001, 1_000.0], ids=["users stay heavy", "users are light again at once"])
 def test_long_tasks_wait_for_each_other_and_short_ones_pass_them(monkeypatch: pytest.MonkeyPatch, share: float) -> None:
     monkeypatch.setattr(debts, "SHARE", share)
-    for name, value in {"MOST": 3, "MOST_LOW": 2, "MOST_LONG": 1, "MANY_LOW": 1}.items():
+    for name, value in {"MOST": 3, "MAX_LOW": 2, "MAX_LONG": 1, "MANY_LOW": 1}.items():
         monkeypatch.setattr(pool, name, value)
 
     async def play() -> None:
@@ -319,7 +319,7 @@ def test_in_a_crowd_a_warm_helper_is_kept_for_modest_users(monkeypatch: pytest.M
 
 def test_the_new_tasks_of_a_crowd_take_turns_at_the_normal_priority(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stopped process stands for a task that waits for the CPU. A task that sleeps leaves its turn to the next."""
-    monkeypatch.setattr(pool, "MOST_PRESSING", 1)
+    monkeypatch.setattr(pool, "MAX_PRESSING", 1)
 
     async def play() -> None:
         with closing(Scene()) as scene:
@@ -358,8 +358,8 @@ def test_an_operator_can_let_long_tasks_keep_their_priority(monkeypatch: pytest.
 
 def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """Killing it makes PostgreSQL start again, which delays every user. A starved session would end by itself."""
-    monkeypatch.setattr(backend, "MOST_S", backend.LOOK_S)
-    monkeypatch.setattr(backend, "MOST_CPU_S", 60.0)
+    monkeypatch.setattr(backend, "MAX_S", backend.LOOK_S)
+    monkeypatch.setattr(backend, "MAX_CPU_S", 60.0)
 
     async def play() -> None:
         with closing(Scene()) as scene:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodes import ids
+from txstore.protocol import ids
 
 TXN = ids.mint(1 << 60, 1, 2, 3, "c1", b"cluster 1")
 TEXT = ids.to_text(TXN)

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client.connection import Unreachable
 from nodes.network.connection import Limits
 from nodes.network.listener import FOR_FILES, FOR_NODES
 from tests.runtime.scene import Scene, ask, enter, must_be_closed, must_still_serve, running, stranger
+from txstore.client.connection import Unreachable
 
 FEW = Limits(retry_first_s=0.01, retry_most_s=0.1, strangers=3, clients=2)
 

@@ -9,14 +9,14 @@ import msgspec
 import pytest
 
 from nodes.core.txn.messages import CatalogIs
-from nodes.errors import StoreError, Unavailable
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.questions import FreshCatalog
 from nodes.reports import listing
-from nodes.requests import Table, TableColumn
 from nodes.sql.keys import shard_of_slot, slots_of_shard
 from nodes.sql.schema import SHARD_SLOTS, SYSTEM_TABLE, CheckDef, ColumnDef, TableDef
-from nodes.wire.protocol import AskTables
+from txstore.errors import StoreError, Unavailable
+from txstore.protocol.messages import AskTables
+from txstore.protocol.requests import Table, TableColumn
 
 
 class Tables:
@@ -115,8 +115,8 @@ def test_the_requested_page_is_returned(fields: dict[str, Any], found: list[str]
 
 
 def test_the_size_of_a_page_is_bounded() -> None:
-    catalog = catalog_of(*(f"t{number:04}" for number in range(listing.MOST_TABLES + 5)))
-    assert len(page(catalog, most=10**9)) == listing.MOST_TABLES
+    catalog = catalog_of(*(f"t{number:04}" for number in range(listing.MAX_TABLES + 5)))
+    assert len(page(catalog, most=10**9)) == listing.MAX_TABLES
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 6, 7, 999])

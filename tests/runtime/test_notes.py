@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
-from nodes.reports.notes import LAST_US, MOST_CHARACTERS
+from nodes.reports.notes import LAST_US, MAX_CHARACTERS
 from nodes.reports.trace import Trace
-from nodes.requests import MOST_NOTES, Note, Step
 from nodes.runtime.clients import Clients
 from nodes.runtime.messages import answers
-from nodes.wire.credentials import CLIENT
-from nodes.wire.protocol import Failed, KeepNotes, NotesKept
+from txstore.protocol import ids
+from txstore.protocol.credentials import CLIENT
+from txstore.protocol.messages import Failed, KeepNotes, NotesKept
+from txstore.protocol.requests import MAX_NOTES, Note, Step
 
 CLUSTER, ALICE, MALLORY = b"abc", 7, 8
 TXN = ids.mint(5 << 16, 2, 1, 1, "c1", CLUSTER, ALICE)
@@ -66,7 +66,7 @@ def test_notes_from_a_program_or_the_owner_become_steps_of_the_trace(user: int) 
         (Note(ID, LAST_US, "prepared", "billing"), 0, "bad_request", "is not a time"),
         (Note(ID, 1, "", "billing"), 0, "bad_request", "must name its step and its group"),
         (Note(ID, 1, "prepared", ""), 0, "bad_request", "must name its step and its group"),
-        (Note(ID, 1, "prepared", "billing", "x" * (MOST_CHARACTERS + 1)), 0, "bad_request", "at most 200 characters"),
+        (Note(ID, 1, "prepared", "billing", "x" * (MAX_CHARACTERS + 1)), 0, "bad_request", "at most 200 characters"),
     ],
 )
 def test_one_invalid_note_refuses_the_whole_message(wrong: Note, user: int, code: str, words: str) -> None:
@@ -80,6 +80,6 @@ def test_one_invalid_note_refuses_the_whole_message(wrong: Note, user: int, code
 
 def test_a_message_has_a_bounded_number_of_notes() -> None:
     node = Node()
-    assert isinstance(node.keep([PREPARED] * (MOST_NOTES + 1)), Failed)
+    assert isinstance(node.keep([PREPARED] * (MAX_NOTES + 1)), Failed)
     assert node.steps() == []
-    assert isinstance(node.keep([PREPARED] * MOST_NOTES), NotesKept)
+    assert isinstance(node.keep([PREPARED] * MAX_NOTES), NotesKept)

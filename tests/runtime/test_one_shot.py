@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.core.txn.attempt import Aborted, Committed, Unknown
 from nodes.core.txn.messages import ENDED, Refused
-from nodes.errors import StoreError
 from nodes.gateway.catalog import Catalog
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.one_shot import OneShot
 from nodes.reports.activity import Counts
 from nodes.reports.trace import Trace
-from nodes.requests import ABORTED, COMMITTED, Request, Statement
+from txstore.errors import StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, Request, Statement
 
 TXN = ids.mint(1 << 20, 2, 1, 1, "c1", b"cluster 1")
 

@@ -8,20 +8,20 @@ from uuid import uuid4
 
 import pytest
 
-from nodes import ids
 from nodes.constants import Constants
 from nodes.core.oracle import at_ms
-from nodes.errors import Conflict, Forbidden, StoreError
 from nodes.gateway.inquiries import Inquiries
 from nodes.gateway.keyed import keyed
 from nodes.gateway.ownership import EVERYBODY, PROGRAM, foreign, key_of
 from nodes.gateway.sessions import Sessions
-from nodes.requests import Begun, Request, Statement
 from nodes.runtime.clients import Clients
 from nodes.runtime.messages import answers
-from nodes.wire.ages import Ages
-from nodes.wire.credentials import CLIENT, OPERATOR
-from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Begin, Call, Failed, Within
+from txstore.errors import Conflict, Forbidden, StoreError
+from txstore.protocol import ids
+from txstore.protocol.credentials import CLIENT, OPERATOR
+from txstore.protocol.messages import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Begin, Call, Failed, Within
+from txstore.protocol.priority import Ages
+from txstore.protocol.requests import Begun, Request, Statement
 
 ALICE, MALLORY = 7, 8
 CLUSTER, SECRET = b"cluster 1", b"the secret of this test"

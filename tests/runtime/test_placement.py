@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodes import ids
 from nodes.core.membership import Configuration, Members, NodeFacts, Roster, founded, with_learner
 from nodes.replicas.placement import SYSTEM, Placement
 from nodes.replicas.router import Router
 from nodes.runtime.messages import MembersAre
+from txstore.protocol import ids
 
 N4 = NodeFacts(4, b"i4", "127.0.0.1", 7104)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.replicas.rebalance import MOST_DOUBLED, PATIENCE, Rebalance
+from nodes.replicas.rebalance import MAX_DOUBLED, PATIENCE, Rebalance
 
 AFTER = 10
 
@@ -54,7 +54,7 @@ def test_each_wait_is_twice_as_long_up_to_a_bound() -> None:
     for _ in range(9):
         rebalance.begin(handed_over=False)
         waits.append(ticks_until_given(rebalance) // AFTER)
-    assert waits == [1, 2, 4, 8, 16, 32, 64, 64, MOST_DOUBLED]
+    assert waits == [1, 2, 4, 8, 16, 32, 64, 64, MAX_DOUBLED]
 
 
 def test_a_failed_handover_is_retried_later() -> None:

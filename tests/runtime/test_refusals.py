@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from nodes import ids
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import (
     BUSY,
@@ -20,11 +19,12 @@ from nodes.core.txn.messages import (
     WOUNDED,
     Refused,
 )
-from nodes.errors import DID_NOT_HAPPEN, Conflict, ConflictInfo, ErrorInfo
-from nodes.gateway.refusals import CAUSES, MOST_CHARACTERS, cause_of, error_of
+from nodes.gateway.refusals import CAUSES, MAX_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import INDEX, ColumnDef, Index, IndexKey, TableDef
+from txstore.errors import DID_NOT_HAPPEN, Conflict, ConflictInfo, ErrorInfo
+from txstore.protocol import ids
 
 TXN, OTHER = (ids.mint(5, 7, 1, counter, "s1", b"cluster") for counter in (9, 1))
 WINNER = ids.to_text(OTHER)
@@ -103,7 +103,7 @@ def test_long_values_are_truncated_only_in_the_message() -> None:
     info = error_of(refusal, {4: VISITS}.get).info
     assert info.conflict is not None
     assert info.conflict.key == [text]
-    assert "x" * MOST_CHARACTERS not in info.message
+    assert "x" * MAX_CHARACTERS not in info.message
 
 
 def test_every_cause_has_a_name_for_the_counters() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from nodes.network import transport
-from nodes.wire.credentials import CLIENT, NODE
 from tests.runtime.scene import SECRETS, Scene, enter, messages, running
+from txstore.protocol.credentials import CLIENT, NODE
 
 NEW = {role: b"another " + secret for role, secret in SECRETS.items()}
 

@@ -6,11 +6,11 @@ import re
 
 from nodes.reports.statistics import PERIOD_TICKS, TEXTS_OF_ONE_USER, Statistics
 from nodes.reports.trace import CHARACTERS_SEARCHED, Record
-from nodes.requests import Statement
 from nodes.sql import keys
 from nodes.sql.bound import Bound, Merge
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, TableDef
-from nodes.workload import OTHER_STATEMENTS
+from txstore.protocol.requests import Statement
+from txstore.protocol.workload import OTHER_STATEMENTS
 
 TABLE = TableDef(7, "accounts", 1, 1, (ColumnDef("id", BIGINT),), (0,), (0,))
 

@@ -7,12 +7,9 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.core.membership import Members
-from nodes.errors import BadRequest, NotFound, StoreError, Unavailable
 from nodes.reports.survey import PROBE, REMARKABLE_TICKS, WAIT_S, Survey
 from nodes.reports.trace import Record
-from nodes.requests import Fate, Step, Trace, Transactions
 from nodes.runtime.messages import (
     AskNodeStatus,
     AskNodeTrace,
@@ -22,6 +19,9 @@ from nodes.runtime.messages import (
     NodeTransactionsAre,
 )
 from tests.support.samples import transaction
+from txstore.errors import BadRequest, NotFound, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.requests import Fate, Step, Trace, Transactions
 
 TXN = transaction(1)
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.metrics.samples import Histogram
 from nodes.runtime.ticker import Ticker
+from txstore.protocol.samples import Histogram
 
 TICK_S = TICK_MS / 1000
 

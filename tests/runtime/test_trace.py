@@ -7,13 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes import ids
 from nodes.core.txn import steps
 from nodes.core.txn.messages import WOUNDED
 from nodes.reports import trace as traces
 from nodes.reports.trace import Record, Trace
 from nodes.reports.transactions import FIRST_PAGE, rank
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, NEWEST, SLOW, UNDECIDED, Statement, Step, Transaction
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, NEWEST, SLOW, UNDECIDED, Statement, Step, Transaction
 
 NODE = 2
 SECRET = "Grace Hopper"

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import BadRequest
 from nodes.reports import transactions
-from nodes.requests import (
+from nodes.runtime.messages import NodeTraceIs, NodeTransactionsAre
+from tests.support.samples import transaction
+from txstore.errors import BadRequest
+from txstore.protocol.requests import (
     ABORTED,
     COMMITTED,
     IN_DOUBT,
@@ -19,8 +21,6 @@ from nodes.requests import (
     Step,
     Transaction,
 )
-from nodes.runtime.messages import NodeTraceIs, NodeTransactionsAre
-from tests.support.samples import transaction
 
 
 def answer(*found: Transaction, since_us: int = 1) -> NodeTransactionsAre:

@@ -8,8 +8,6 @@ import pytest
 import uvloop
 
 from nodes.network.transport import Connection, Limits
-from nodes.wire.frames import encode_frame
-from nodes.wire.handshake import CLIENT, NODE
 from tests.runtime.scene import (
     Node,
     Scene,
@@ -19,6 +17,8 @@ from tests.runtime.scene import (
     requests,
     running,
 )
+from txstore.protocol.frames import encode_frame
+from txstore.protocol.handshake import CLIENT, NODE
 
 
 def test_messages_arrive_in_order_and_a_turn_of_the_loop_is_one_write(play: Scene) -> None:

@@ -9,8 +9,6 @@ from typing import Any
 import pytest
 
 from nodes.network import throttled_log
-from nodes.wire.credentials import CLIENT, NODE, OPERATOR
-from nodes.wire.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, encode_frame
 from tests.runtime.scene import (
     IMPATIENT,
     SECRET,
@@ -28,6 +26,8 @@ from tests.runtime.scene import (
     stranger,
 )
 from tests.support.waiting import TIMEOUT_S
+from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
+from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, encode_frame
 
 
 @pytest.mark.parametrize(

@@ -6,12 +6,12 @@ import random
 from collections.abc import Generator, Iterable
 from typing import Any
 
-from nodes.requests import Request
-from nodes.wire.protocol import AskChanges
 from tests.sim.faults import FAULTS_FOR, Faults
 from tests.sim.operations import Operation
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
+from txstore.protocol.messages import AskChanges
+from txstore.protocol.requests import Request
 
 TIMEOUT_MS = 1_500
 

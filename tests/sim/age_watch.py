@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from nodes import ids
-from nodes.errors import StoreError
-from nodes.requests import Begun
 from tests.sim.coverage import count
 from tests.sim.truth import demand
+from txstore.errors import StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import Begun
 
 if TYPE_CHECKING:
     from nodes.replicas.driver import Driver

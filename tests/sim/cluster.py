@@ -22,7 +22,6 @@ from nodes.core.engine import StoreBlocked
 from nodes.core.founding import Boot, Founding
 from nodes.core.membership import Roster
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import Corrupt
 from nodes.replicas.compaction import read_records
 from nodes.replicas.driver import Driver
 from nodes.replicas.router import place
@@ -39,6 +38,7 @@ from tests.sim.timeline import MS, SECOND, Timeline
 from tests.sim.truth import Violation, demand
 from tests.sim.world import Clock, SimWorld
 from tests.support import mirror
+from txstore.errors import Corrupt
 
 if TYPE_CHECKING:
     from tests.sim.record import Recorder

@@ -35,7 +35,6 @@ from nodes.core.txn.shard import Shard
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.snapshots import Snapshots
 from nodes.core.txn.spilling import Spilling
-from nodes.errors import SnapshotTooOld
 from nodes.gateway.follower_reads import ClosedTimestamps, FollowerRead
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.one_shot import OneShot
@@ -50,9 +49,10 @@ from nodes.replicas.group import Group
 from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import Rebalance
 from nodes.replicas.transfer import Transfer
-from nodes.requests import ABORTED, ACTIVE, COMMITTED
 from nodes.runtime.messages import Anew, GatewayTells, decode_record
 from tests.sim.categories import CATEGORIES
+from txstore.errors import SnapshotTooOld
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED
 
 counted: Counter[str] = Counter()
 """The counts of the current or the last run."""

@@ -13,12 +13,12 @@ from typing import Any
 from monitoring.selfcheck.checker import check as judge
 from monitoring.selfcheck.checker import history
 from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED, NOT_TOLD, UNKNOWN
-from nodes.errors import StoreError
-from nodes.requests import Reply
 from tests.sim.coverage import count
 from tests.sim.lists import FIRST, WORDS
 from tests.sim.operations import Operation
 from tests.sim.truth import demand
+from txstore.errors import StoreError
+from txstore.protocol.requests import Reply
 
 CYCLES = "17 dependencies"
 KINDS = {

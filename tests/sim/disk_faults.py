@@ -10,13 +10,13 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from nodes import ids
 from nodes.storage.reserve import LOW_BYTES
 from tests.sim.cluster import Cluster, SimNode
 from tests.sim.disk import SimDisk
 from tests.sim.journal import draw_flip, draw_segment
 from tests.sim.operations import Steps
 from tests.sim.timeline import SECOND
+from txstore.protocol import ids
 
 
 class DiskFaults:

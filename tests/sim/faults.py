@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nodes import ids
 from tests.sim.cluster import Cluster
 from tests.sim.disk_faults import DiskFaults
 from tests.sim.operations import ACCOUNTS, Steps, shard_of
 from tests.sim.schedule import Schedule
 from tests.sim.timeline import SECOND
+from txstore.protocol import ids
 
 # The weight of each fault in each profile. "none" does nothing.
 PROFILES: dict[str, dict[str, float]] = {

@@ -14,14 +14,14 @@ import re
 from itertools import pairwise
 from typing import Any
 
-from nodes import ids
-from nodes.errors import DID_NOT_HAPPEN, UNKNOWN, Conflict, StoreError
-from nodes.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim.coverage import count
 from tests.sim.operations import Bank, Operation, Results
 from tests.sim.timeline import MS
 from tests.sim.truth import ShardTruth, Truth, demand
+from txstore.errors import DID_NOT_HAPPEN, UNKNOWN, Conflict, StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
 
 STRICT = "6 strict serializability"
 FOREVER = 1 << 63

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodes.core.replicated_log import Point, Timing
-from nodes.errors import Corrupt
 from nodes.replicas.compaction import read_records
 from nodes.storage.journal import GONE_SEGMENTS, RETRY_S, Journal
 from nodes.storage.segments import Segment
@@ -25,6 +24,7 @@ from tests.sim.coverage import count
 from tests.sim.disk import Died, SimDisk
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import Violation, demand
+from txstore.errors import Corrupt
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Life

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from nodes import ids
-from nodes.errors import DID_NOT_HAPPEN, StoreError
-from nodes.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
 from tests.sim.keyed import Family, Question
 from tests.sim.operations import Operation
 from tests.sim.timeline import MS
 from tests.sim.truth import Truth, demand
+from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
 
 KEYS = "16 client keys"
 

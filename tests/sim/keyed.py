@@ -11,12 +11,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from nodes import ids
-from nodes.errors import StoreError
-from nodes.requests import Fate
 from tests.sim import phrases
 from tests.sim.operations import ACCOUNTS, Operation, Steps
 from tests.sim.timeline import SECOND
+from txstore.errors import StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import Fate
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from nodes.replicas.driver import Driver
-from nodes.requests import Begun
-from nodes.wire.protocol import Within
 from tests.sim.operations import Steps, as_received, statement
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
+from txstore.protocol.messages import Within
+from txstore.protocol.requests import Begun
 
 Ask = Callable[[int, int, Steps], Any]
 

@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec import Raw, msgpack
 
-from nodes.errors import StoreError
-from nodes.requests import Reply, Request, Result, Statement
 from nodes.sql import keys
+from txstore.errors import StoreError
+from txstore.protocol.requests import Reply, Request, Result, Statement
 
 ACCOUNTS = 8
 START = 100

@@ -21,9 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.core.txn import participant
 from nodes.core.txn.messages import Execute, Outcome, SnapshotRead
-from nodes.errors import UNKNOWN, SnapshotTooOld, StoreError
 from nodes.replicas.driver import Driver
-from nodes.requests import Reply, Statement
 from tests.sim.cluster import Life
 from tests.sim.coverage import count
 from tests.sim.operations import READS, STATEMENTS, Operation, Steps
@@ -31,6 +29,8 @@ from tests.sim.schemas import Author, draw_table
 from tests.sim.serial import SerialStore, Told, told_error, told_rows
 from tests.sim.timeline import MS
 from tests.sim.truth import demand
+from txstore.errors import UNKNOWN, SnapshotTooOld, StoreError
+from txstore.protocol.requests import Reply, Statement
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation

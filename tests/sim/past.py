@@ -10,13 +10,13 @@ import random
 from typing import TYPE_CHECKING
 
 from nodes.core.oracle import at_ms
-from nodes.errors import StoreError
-from nodes.requests import Reply
 from tests.sim.coverage import count, counted
 from tests.sim.operations import READS, Operation, Steps
 from tests.sim.stale import IN_PEACE
 from tests.sim.timeline import SECOND
 from tests.sim.truth import demand
+from txstore.errors import StoreError
+from txstore.protocol.requests import Reply
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation

@@ -9,16 +9,16 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from nodes import ids
 from nodes.core.entry import Entry
 from nodes.core.membership import MARK, decode_members
 from nodes.core.oracle import SHIFT
 from nodes.core.paxos import ballots
 from nodes.core.txn.entries import decode_coordinator_entry, decode_shard_entry
 from nodes.core.txn.messages import Refused, SnapshotRefused
-from nodes.errors import ErrorInfo, StoreError
-from nodes.requests import Fate, Reply
 from tests.sim.world import EPOCH_MS
+from txstore.errors import ErrorInfo, StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import Fate, Reply
 
 CAUSES = ("", "not the leader", "wounded", "timed out", "stale", "failed", "ended", "busy", "too late", "behind")
 # These fields are too large or do not help a reader.

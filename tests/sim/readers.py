@@ -9,14 +9,14 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any
 
-from nodes import ids
-from nodes.requests import ABORTED, COMMITTED, Fate, Reply
 from tests.sim.coverage import count
 from tests.sim.lists import ROWS
 from tests.sim.operations import ACCOUNTS, START
-from tests.sim.sessions import MOST_CLAIMED, Client
+from tests.sim.sessions import MAX_CLAIMED, Client
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import demand
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, Fate, Reply
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
@@ -42,7 +42,7 @@ class Reader(Client):
         if kind < 0.7:
             return rng.choice(("look", "look", "look", "hold", "grab")), [account]
         if kind < 0.8:
-            return "claim", [rng.randint(1, MOST_CLAIMED)]
+            return "claim", [rng.randint(1, MAX_CLAIMED)]
         return ("sum", []) if kind < 0.9 else (rng.choice(("pick", "share")), [START + rng.randint(-6, 3)])
 
     def end(self) -> None:

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from nodes import ids
 from nodes.runtime.messages import GATEWAY_CODE, NODE_CODE, decode_record, peers
 from tests.sim import phrases
 from tests.sim.schedule import number_text
 from tests.sim.timeline import MS
+from txstore.protocol import ids
 
 if TYPE_CHECKING:
     from tests.sim.operations import Operation

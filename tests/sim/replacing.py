@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 from nodes.core.membership import NodeFacts
 from nodes.core.roster import ADD, REMOVE, REPLACE, Order
-from nodes.errors import OutcomeUnknown, StoreError, Unavailable
-from nodes.requests import Nodes
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import Violation
+from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol.requests import Nodes
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation

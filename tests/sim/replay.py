@@ -17,28 +17,28 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.errors import SnapshotTooOld, StoreError, Unavailable
 from nodes.gateway.as_of import AsOf
 from nodes.gateway.reads import Rows
 from nodes.gateway.snapshot import SnapshotRun
-from nodes.helpers.tasks import decode_rows
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
 from nodes.sql.schema import Fragment, ShardRows
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.workers.tasks import decode_rows
 from tests.sim import phrases
 from tests.sim.cluster import Cluster
 from tests.sim.coverage import count
 from tests.sim.stores import LOST, SimStores
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import Truth, demand
+from txstore.errors import SnapshotTooOld, StoreError, Unavailable
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Life
 
 SAME = "5 same snapshot"
-MOST_LATER = 12  # reads that are repeated while the run goes on
-MOST_AT_END = 10
+MAX_LATER = 12  # reads that are repeated while the run goes on
+MAX_AT_END = 10
 TIMEOUT_MS = 2_000
 
 
@@ -96,7 +96,7 @@ class Replays:
         found = {name: decode_rows(each) for name, each in rows.items()}
         read = Read(ts, parts, found, slots, served)
         self.reads.append(read)
-        if len(self.reads) <= MOST_LATER:
+        if len(self.reads) <= MAX_LATER:
             rng = self.cluster.chance(0)
             delay = int(rng.choice((0.05, rng.uniform(0.1, 2), rng.uniform(1, 8))) * SECOND)
             self.cluster.timeline.at(delay, lambda: self.ask(read, rng.choice(self.cluster.here())))
@@ -159,7 +159,7 @@ class Replays:
 
     def check_at_end(self, run: Callable[[int], None]) -> None:
         """Repeats a sample of the reads after the faults. `run(duration)` advances the time."""
-        chosen = self.rng.sample(self.reads, min(MOST_AT_END, len(self.reads)))
+        chosen = self.rng.sample(self.reads, min(MAX_AT_END, len(self.reads)))
         before = self.answered
         for read in chosen:
             self.ask(read, self.rng.choice(self.cluster.here()))

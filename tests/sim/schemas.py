@@ -10,8 +10,8 @@ import random
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from nodes.requests import Statement
 from tests.sim.operations import shard_of
+from txstore.protocol.requests import Statement
 
 KEYS = 4  # the number of values of a key column
 

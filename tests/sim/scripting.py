@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nodes import ids
 from nodes.replicas.driver import Driver
 from tests.sim.operations import Operation
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS
+from txstore.protocol import ids
 
 
 def until(simulation: Simulation, holds: Callable[[], Any]) -> None:

@@ -9,15 +9,15 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from nodes.errors import ExpectationFailed, StoreError
-from nodes.requests import Result, Statement
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound
 from nodes.sql.schema import Fragment, Image, ShardRows
 from nodes.storage.merge import merge
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim.stores import stopped_clock
 from tests.support.mirror import Schema
+from txstore.errors import ExpectationFailed, StoreError
+from txstore.protocol.requests import Result, Statement
 
 Told = tuple[Any, ...]
 """A comparable answer: ("rows", …) with each statement's result, or ("error", sqlstate, statement)."""

@@ -12,16 +12,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nodes import ids
-from nodes.errors import UNKNOWN, StoreError, Unavailable
-from nodes.requests import ABORTED, ACTIVE, Begun, Fate, Reply, Result
-from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
 from tests.sim import phrases, spills
 from tests.sim.coverage import count
 from tests.sim.faults import FAULTS_FOR, OWN_MARKERS
 from tests.sim.operations import ACCOUNTS, MARKERS, START, Operation, Steps, as_received, statement
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import demand
+from txstore.errors import UNKNOWN, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE, Within
+from txstore.protocol.requests import ABORTED, ACTIVE, Begun, Fate, Reply, Result
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
@@ -30,7 +30,7 @@ TIMEOUT_MS = 1_500
 NAMES = ("a", "b")
 VERBS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVE: "saves", BACK_TO: "rolls back to"}
 NOT_OPEN, NOT_AVAILABLE = "25P01", "55P03"
-MOST_CLAIMED = 3
+MAX_CLAIMED = 3
 OLD_MS = 12_000
 FENCED = "8 progress of the fenced"
 LOOKS = 100  # polls, 50 ms apart
@@ -210,7 +210,7 @@ class Client:
         if kind < 0.38:
             return rng.choice(("hold", "grab")), [account]
         if kind < 0.56:
-            return "claim", [rng.randint(1, MOST_CLAIMED)]
+            return "claim", [rng.randint(1, MAX_CLAIMED)]
         if kind < 0.58:
             return rng.choice(("pick", "share")), [START + rng.randint(-6, 3)]
         if kind < 0.6:

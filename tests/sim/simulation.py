@@ -9,13 +9,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from nodes import ids
 from nodes.constants import Constants
 from nodes.core.txn import evaluated, participant
-from nodes.errors import StoreError
 from nodes.replicas.driver import Driver
-from nodes.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim import coverage, dependencies, history, key_checks, late, phrases, rest, spills
 from tests.sim.cluster import Cluster, Life
 from tests.sim.faults import DRAWN, FAULTS_FOR, OWN_MARKERS, PROFILES, REGULAR, Faults
@@ -37,6 +34,9 @@ from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import Truth, Violation, demand
 from tests.sim.watch import Watch
 from tests.support.waiting import TIMEOUT_S
+from txstore.errors import StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
 
 PROGRESS_WITHIN = 30  # virtual seconds after the faults
 MAX_ACTIVE, MAX_LOCKS = participant.MAX_ACTIVE, evaluated.MAX_LOCKS

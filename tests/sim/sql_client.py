@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.requests import Statement
-from nodes.wire.protocol import RUN, Within
 from tests.sim.operations import Operation
 from tests.sim.scripting import told, until
 from tests.sim.simulation import Simulation
+from txstore.protocol.messages import RUN, Within
+from txstore.protocol.requests import Statement
 
 
 class Client:

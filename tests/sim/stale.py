@@ -10,12 +10,12 @@ import random
 from bisect import bisect_right
 from typing import TYPE_CHECKING
 
-from nodes.errors import SnapshotTooOld, StoreError
-from nodes.requests import Reply
 from tests.sim.coverage import count, counted
 from tests.sim.operations import ACCOUNTS, EXTRAS, Operation, Steps
 from tests.sim.timeline import MS, SECOND
 from tests.sim.truth import demand
+from txstore.errors import SnapshotTooOld, StoreError
+from txstore.protocol.requests import Reply
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation

@@ -19,13 +19,13 @@ from typing import Any
 import apsw
 
 from nodes.core.engine import Store
-from nodes.errors import StoreDamaged
 from nodes.sql.patience import HERE
-from nodes.storage.sqlite import SqliteEngine
-from nodes.storage.sqlite_decisions import SqliteDecisions
-from nodes.storage.sqlite_store import SqliteStore
+from nodes.storage.sqlite.decisions import SqliteDecisions
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.store import SqliteStore
 from tests.sim.coverage import count
 from tests.sim.truth import demand
+from txstore.errors import StoreDamaged
 
 LOST = "the store is lost"  # the error for a replica that has the store open
 DAMAGED = "counterfeit damage"

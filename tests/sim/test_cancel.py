@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from nodes import ids
-from nodes.errors import TransactionAborted
 from nodes.reports.workload import WorkloadReport
-from nodes.wire.protocol import RUN, Cancel
 from tests.sim.cluster import NODES
 from tests.sim.opened import begun
 from tests.sim.operations import EXTRAS
 from tests.sim.scripting import told
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
+from txstore.errors import TransactionAborted
+from txstore.protocol import ids
+from txstore.protocol.messages import RUN, Cancel
 
 
 def test_a_cancelled_write_to_one_shard_waits_for_the_answer_of_the_fenced_shard() -> None:

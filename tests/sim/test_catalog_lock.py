@@ -6,15 +6,15 @@ from contextlib import closing
 
 import pytest
 
-from nodes import ids
-from nodes.requests import Reply
-from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.cluster import NODES
 from tests.sim.opened import begun
 from tests.sim.operations import EXTRAS
 from tests.sim.scripting import told
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.requests import Reply
 
 
 def test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock() -> None:

@@ -9,7 +9,6 @@ from textwrap import dedent
 
 import pytest
 
-from nodes import ids
 from nodes.core.entry import Entry
 from nodes.core.membership import Members, encode_members
 from nodes.core.paxos.messages import Prepare
@@ -21,6 +20,7 @@ from tests.sim.chart import LEGEND, WIDTH, chart
 from tests.sim.failure import cut_at
 from tests.sim.record import DOWN, PAUSED, UP, Recorder, Step
 from tests.sim.simulation import simulate
+from txstore.protocol import ids
 
 TXN = ids.mint(7, 2, 3, 17, "c1", b"abc")
 ALL_UP = (UP, UP, UP)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from nodes import ids
 from nodes.core.engine import Engine
 from nodes.replicas.comparison import EVERY_TICKS
 from nodes.replicas.driver import Driver
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
+from txstore.protocol import ids
 
 CODE = ids.group_code("s1")
 PERIOD = EVERY_TICKS * SECOND // 20

@@ -15,13 +15,13 @@ import pytest
 
 from nodes.constants import Constants
 from nodes.core.transfer import Chunk, ChunkTaken
-from nodes.requests import Reply
 from tests.sim import coverage
 from tests.sim.cluster import NODES, Cluster
 from tests.sim.network import SimNetwork
 from tests.sim.operations import ACCOUNTS, shard_of
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
+from txstore.protocol.requests import Reply
 
 SEED = 11
 DOWN_FOR = SECOND // 2

@@ -9,12 +9,12 @@ from contextlib import closing
 from itertools import count
 from typing import Any
 
-from nodes.errors import StoreError
-from nodes.requests import Statement
-from nodes.wire.protocol import BACK_TO, RUN, SAVE, Within
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS
+from txstore.errors import StoreError
+from txstore.protocol.messages import BACK_TO, RUN, SAVE, Within
+from txstore.protocol.requests import Statement
 
 
 def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() -> None:

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import Conflict, OutcomeUnknown
-from nodes.requests import Reply, Result
 from tests.sim import dependencies
 from tests.sim.graph import cycle_in
 from tests.sim.operations import Operation
 from tests.sim.truth import Violation
+from txstore.errors import Conflict, OutcomeUnknown
+from txstore.protocol.requests import Reply, Result
 
 _numbers = count()
 

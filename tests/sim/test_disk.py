@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from nodes.errors import Corrupt
 from nodes.storage.journal import Journal
 from tests.sim.disk import PLENTY, SimDisk
 from tests.sim.journal import HOME, draw_flip
 from tests.sim.stores import SimStores
 from tests.sim.truth import Violation
+from txstore.errors import Corrupt
 
 NAME = Path("file")
 SEEDS = range(60)

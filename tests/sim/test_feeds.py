@@ -15,19 +15,19 @@ from nodes.constants import Constants
 from nodes.core.entry import Entry
 from nodes.core.txn import spilling
 from nodes.core.txn.watches import Watches
-from nodes.errors import StoreError
-from nodes.feed import Changes
 from nodes.replicas import group
-from nodes.requests import Reply, Request, Statement
 from nodes.sql import feed
-from nodes.storage import sqlite_feed
-from nodes.wire.protocol import AskChanges
+from nodes.storage.sqlite import feed as sqlite_feed
 from tests.sim.actors import TIMEOUT_MS, Life, Stage
 from tests.sim.operations import as_received
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS
 from tests.sim.truth import Violation
 from tests.support.feeds import Replay
+from txstore.errors import StoreError
+from txstore.protocol.feed import Changes
+from txstore.protocol.messages import AskChanges
+from txstore.protocol.requests import Reply, Request, Statement
 
 ITEMS = "CREATE TABLE items (id BIGINT PRIMARY KEY, n BIGINT NOT NULL)"
 REPLACEMENTS = (

@@ -8,17 +8,17 @@ from contextlib import closing
 
 import pytest
 
-from nodes import ids
 from nodes.constants import Constants
-from nodes.errors import ConstraintViolation, Unavailable
-from nodes.requests import Reply
-from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.opened import begun
 from tests.sim.operations import Operation, Steps, shard_of
 from tests.sim.scripting import staged, told, until
 from tests.sim.shop.traffic import SEEDS
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
+from txstore.errors import ConstraintViolation, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.requests import Reply
 
 BRIEF = Constants(history_kept_ms=1_000, watermark_every_ms=300)
 

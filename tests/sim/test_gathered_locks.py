@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from nodes.requests import Begun, Statement
-from nodes.wire.protocol import ROLLBACK, RUN, Within
 from tests.sim.operations import as_received
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS
+from txstore.protocol.messages import ROLLBACK, RUN, Within
+from txstore.protocol.requests import Begun, Statement
 
 ROWS = (
     "INSERT INTO owners VALUES (1, 'a', 0), (2, 'b', 0), (3, 'c', 0)",

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.client.locks import table
-from nodes.errors import LockLost
-from nodes.requests import Reply, Request, Statement
 from tests.sim.actors import TIMEOUT_MS, Life, Stage
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
+from txstore.client.locks import table
+from txstore.errors import LockLost
+from txstore.protocol.requests import Reply, Request, Statement
 
 CONTENDERS, TTL_S = 3, 0.4
 PROFILES = ("calm", "pause", "clocks", "crash", "partition")

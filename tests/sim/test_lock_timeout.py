@@ -7,12 +7,12 @@ from contextlib import closing
 
 import pytest
 
-from nodes.requests import Reply, Statement
-from nodes.wire.protocol import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE
 from tests.sim.scripting import staged, told
 from tests.sim.simulation import Simulation
 from tests.sim.sql_client import Client
 from tests.sim.timeline import MS
+from txstore.protocol.messages import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE
+from txstore.protocol.requests import Reply, Statement
 
 LIMIT_MS = 300
 

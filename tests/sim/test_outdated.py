@@ -11,19 +11,19 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.constants import Constants
 from nodes.core.oracle import at_ms
 from nodes.core.txn.shard_state import ShardState
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, StoreError, Unavailable
 from nodes.replicas.driver import Driver
-from nodes.requests import Reply, Request, Statement
-from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.cluster import NODES
 from tests.sim.opened import begun
 from tests.sim.operations import ACCOUNTS, shard_of
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
+from txstore.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.requests import Reply, Request, Statement
 
 LEAP_MS = 15_000
 SHORT = Constants(txn_age_max_ms=10_000, outcomes_kept_ms=10_000, watermark_every_ms=300)

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import DID_NOT_HAPPEN, StoreError
-from nodes.mirror import work
-from nodes.requests import Reply
+from nodes.postgres import work
 from nodes.sql.prepare import PlanCache
 from nodes.storage import merge
 from tests.sim.cluster import NODES
 from tests.sim.operations import Steps
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import SECOND
+from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.protocol.requests import Reply
 
 
 def broken(*arguments: Any) -> Any:

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from nodes.errors import DID_NOT_HAPPEN, TransactionAborted
 from nodes.replicas.driver import Driver
-from nodes.requests import ABORTED, Begun, Fate, Reply
-from nodes.wire.protocol import COMMIT, ROLLBACK, RUN, Within
 from tests.sim.cluster import NODES
 from tests.sim.operations import statement
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
+from txstore.errors import DID_NOT_HAPPEN, TransactionAborted
+from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, Within
+from txstore.protocol.requests import ABORTED, Begun, Fate, Reply
 
 
 @pytest.mark.parametrize("node", NODES)

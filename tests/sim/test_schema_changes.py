@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from nodes.errors import StoreError
-from nodes.requests import Reply
 from nodes.sql.ddl import described
-from nodes.wire.protocol import COMMIT, RUN
 from tests.sim.opened import begun
 from tests.sim.operations import Operation, Steps
 from tests.sim.scripting import staged, told, until
 from tests.sim.simulation import Simulation
 from tests.sim.timeline import MS, SECOND
 from tests.support.tiers import long
+from txstore.errors import StoreError
+from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.requests import Reply
 
 TABLES = (
     "CREATE TABLE p (id INT PRIMARY KEY)",

@@ -9,12 +9,12 @@ import pytest
 
 from nodes.gateway.schema_changes import SchemaChanger
 from nodes.gateway.tasks import Future
-from nodes.requests import Reply
-from nodes.wire.protocol import ROLLBACK
 from tests.sim.scripting import told, until
 from tests.sim.simulation import Simulation
 from tests.sim.sql_client import Client
 from tests.sim.timeline import MS
+from txstore.protocol.messages import ROLLBACK
+from txstore.protocol.requests import Reply
 
 LIMIT_MS = 300
 

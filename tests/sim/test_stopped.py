@@ -7,20 +7,20 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.constants import Constants
 from nodes.core.txn.messages import PREPARE
 from nodes.core.txn.shard import Shard
 from nodes.core.txn.shard_state import FLUSH_TICKS
-from nodes.errors import ReplicaStopped
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
-from nodes.requests import Reply
 from nodes.sql.schema import Fragment
 from tests.core.txn.scene import execute
 from tests.sim.operations import START, Steps, shard_of
 from tests.sim.simulation import ACCOUNTS, Simulation
 from tests.sim.timeline import MS, SECOND
+from txstore.errors import ReplicaStopped
+from txstore.protocol import ids
+from txstore.protocol.requests import Reply
 
 
 def fails(*arguments: Any) -> Any:

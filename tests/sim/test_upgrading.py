@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from nodes.errors import NotSupported
-from nodes.requests import Reply
 from tests.sim.network import SimNetwork
 from tests.sim.simulation import Simulation
+from txstore.errors import NotSupported
+from txstore.protocol.requests import Reply
 
 CHANGES = (
     "CREATE TABLE other (id INT PRIMARY KEY)",

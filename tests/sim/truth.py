@@ -9,7 +9,6 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from typing import Any
 
-from nodes import ids
 from nodes.constants import Constants
 from nodes.core.engine import Marks
 from nodes.core.entry import Entry
@@ -35,6 +34,7 @@ from nodes.core.txn.messages import KeyBinding, KeyRecord
 from nodes.sql.schema import CATALOG_TABLE, Ddl, Image, TableDef, as_change
 from tests.sim.lock_tree import may_write, nodes_of
 from tests.sim.timeline import MS, Timeline
+from txstore.protocol import ids
 
 
 class Violation(Exception):

@@ -13,17 +13,17 @@ from nodes.core.entry import Entry
 from nodes.core.membership import MARK
 from nodes.core.txn.coordinator import Coordinator
 from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry, is_spill
-from nodes.errors import StoreError
 from nodes.gateway.gateway import Gateway
 from nodes.replicas.driver import ORACLE_GROUP, Driver
 from nodes.replicas.group import Group
 from nodes.reports.trace import Record
-from nodes.requests import COMMITTED, Reply
 from tests.sim.age_watch import AgeWatch
 from tests.sim.clock_watch import ClockWatch
 from tests.sim.lock_watch import LOOK_EVERY, LockWatch
 from tests.sim.operations import Operation
 from tests.sim.truth import Truth, Violation, demand
+from txstore.errors import StoreError
+from txstore.protocol.requests import COMMITTED, Reply
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster, Life

@@ -14,9 +14,9 @@ import apsw
 
 from nodes.core.engine import Engine, Store
 from nodes.core.work import DamageMet, Work
-from nodes.errors import ReplicaStopped, StoreDamaged, StoreError, Unavailable
 from tests.sim.coverage import count
 from tests.sim.timeline import MS, Timeline
+from txstore.errors import ReplicaStopped, StoreDamaged, StoreError, Unavailable
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Life

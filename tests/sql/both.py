@@ -19,12 +19,12 @@ import psycopg
 from psycopg.adapt import Loader
 from psycopg.types.array import ArrayLoader
 
-from nodes.client import Cluster, Transaction
-from nodes.errors import StoreError
-from nodes.requests import Result
 from tests.support.cluster import drop_everything, served
 from tests.support.reference import reference
 from tests.support.waiting import TIMEOUT_MS
+from txstore.client import Cluster, Transaction
+from txstore.errors import StoreError
+from txstore.protocol.requests import Result
 
 REFUSED = "0A000"
 HISTORY_KEPT_MS = 60_000  # dropped tables go sooner than by default
@@ -34,7 +34,7 @@ _BUDGETS = (
     "nodes.core.txn.reader:QUICK_MS",
     "nodes.gateway.statements:PATIENCE_MS",
 )
-_SIZES = ("MOST_PARAMETERS", "MOST_COMPUTED", "MOST_BYTES")
+_SIZES = ("MAX_PARAMETERS", "MAX_COMPUTED", "MOST_BYTES")
 PATHS = {
     "event loop": [f"{budget}={TIMEOUT_MS}" for budget in _BUDGETS],  # only large work goes to a helper
     "helpers": [

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.errors import NotSupported
 from nodes.sql import text
+from txstore.errors import NotSupported
 
 REFUSED = {
     "CREATE OR REPLACE FUNCTION": "f() RETURNS int BEGIN ATOMIC SELECT 1; END",

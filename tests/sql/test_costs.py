@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from nodes.errors import BadRequest, TooLarge
 from nodes.sql import text as texts
 from nodes.sql import types
 from nodes.sql.values.patterns import like
@@ -19,8 +18,9 @@ from tests.sql.both import REFUSED, difference
 from tests.support.mirror import Schema
 from tests.support.samples import ACCOUNTS
 from tests.support.tiers import long
+from txstore.errors import BadRequest, TooLarge
 
-MOST_SECONDS = 5.0
+MAX_SECONDS = 5.0
 LONG = 1_000_000  # characters
 SHORT = 1_000
 
@@ -29,7 +29,7 @@ SHORT = 1_000
 def limited_cpu_time():
     started = time.thread_time()
     yield
-    assert time.thread_time() - started < MOST_SECONDS
+    assert time.thread_time() - started < MAX_SECONDS
 
 
 @pytest.fixture(params=[pytest.param(contextlib.nullcontext, id="result"), long(limited_cpu_time, id="time")])

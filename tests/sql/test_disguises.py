@@ -6,10 +6,10 @@ from datetime import datetime
 
 import pytest
 
-from nodes.errors import NotSupported, Unavailable
-from txstore.backups.archive import BackupError
-from txstore.backups.jobs import Jobs
-from txstore.backups.saving import back_up
+from txstore.errors import NotSupported, Unavailable
+from txstore.server.backups.archive import BackupError
+from txstore.server.backups.jobs import Jobs
+from txstore.server.backups.saving import back_up
 
 
 def test_now_is_the_time_of_the_transaction_in_any_spelling(store):

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from nodes.errors import TooLarge
 from tests.sql.both import REFUSED
 from tests.support.mirror import Schema
+from txstore.errors import TooLarge
 
 PAGE = (Path(__file__).parents[2] / "docs" / "sql.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sql( refused)?\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from nodes.feed import RowChange
 from tests.sql.both import Store
 from tests.support.feeds import Replay
 from tests.support.tiers import long
+from txstore.protocol.feed import RowChange
 
 ROWS = "INSERT INTO t SELECT g, g FROM generate_series(1, 6) AS g"
 UPSERT = "INSERT INTO t SELECT g, 0 FROM generate_series(8, 1, -1) AS g ON CONFLICT (id) DO UPDATE SET n = t.n + 1"

@@ -13,7 +13,7 @@ from itertools import product
 import pytest
 
 from nodes.sql import types
-from nodes.sql.fast import operators
+from nodes.sql.pushdown import operators
 from tests.sql.one_table import complaint
 
 SAMPLES = 30  # of the combinations of values, for each signature

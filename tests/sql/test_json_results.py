@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from nodes.helpers.tasks import MergeRows
-from nodes.json_values import LARGE_BYTES, result_to_json
-from nodes.requests import Column, Result
 from nodes.sql.bound import Bound, Merge
 from nodes.sql.schema import Fragment, ShardRows
+from nodes.workers.tasks import MergeRows
+from txstore.protocol.json_values import LARGE_BYTES, result_to_json
+from txstore.protocol.requests import Column, Result
 
 ROW = [2**60, 1.5, float("inf"), b"\x00\xff", datetime(2026, 1, 2, tzinfo=UTC), 'it\'s "\u00e9"', True, None, "1.10"]
 TYPES = [

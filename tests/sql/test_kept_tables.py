@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest
-from nodes.requests import Request, Statement
 from tests.sql.both import Store
+from txstore.client import Cluster
+from txstore.errors import BadRequest
+from txstore.protocol.requests import Request, Statement
 
 ALICE = 7
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.sql.normalize import MOST_CHARACTERS, normalized
+from nodes.sql.normalize import MAX_CHARACTERS, normalized
 
 
 @pytest.mark.parametrize(
@@ -26,4 +26,4 @@ def test_values_and_comments_are_removed(sql: str, text: str) -> None:
 
 @pytest.mark.parametrize("part", ["(", "'", "$a", "/*", "(a),", "1,", "a ", '"', "e'\\"])
 def test_a_long_hostile_text_becomes_short(part: str) -> None:
-    assert len(normalized(part * 50_000)) <= MOST_CHARACTERS
+    assert len(normalized(part * 50_000)) <= MAX_CHARACTERS

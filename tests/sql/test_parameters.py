@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.requests import Request, Statement
+from txstore.protocol.requests import Request, Statement
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ SHOP = [
     "INSERT INTO orders SELECT id, id % 100 + 1, id FROM generate_series(1, 300) AS id",
 ]
 JOINED = "FROM orders AS o JOIN customers AS c ON c.id = o.customer"
-MOST_READ = {
+MAX_READ = {
     f"SELECT * {JOINED} WHERE o.id = 5": 2,
     f"SELECT * {JOINED} WHERE c.email = 'c5'": 8,  # an index entry counts too
     f"SELECT * {JOINED} WHERE o.price > 298": 4,
@@ -74,5 +74,5 @@ def test_a_simple_statement_takes_the_fast_path(schema, sql):
 def test_a_gathered_statement_reads_only_the_rows_that_it_needs(store):
     for sql in SHOP:
         store.execute(sql)
-    counts = {sql: re.findall(r"^Read .*\(rows=(\d+)", store.explain(sql), re.M) for sql in MOST_READ}
-    assert {sql: read for sql, read in counts.items() if not 0 < sum(map(int, read)) <= MOST_READ[sql]} == {}
+    counts = {sql: re.findall(r"^Read .*\(rows=(\d+)", store.explain(sql), re.M) for sql in MAX_READ}
+    assert {sql: read for sql, read in counts.items() if not 0 < sum(map(int, read)) <= MAX_READ[sql]} == {}

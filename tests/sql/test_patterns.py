@@ -8,8 +8,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from nodes.errors import NotSupported, TooLarge
 from nodes.sql.values.patterns import MAX_PATTERN, like
+from txstore.errors import NotSupported, TooLarge
 
 
 def as_expression(pattern: str, escape: str) -> str | None:

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodes.errors import ExpectationFailed
 from nodes.sql import keys
 from nodes.sql.binding import MAX_COMBINED, MAX_KEYS, Binder
 from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import SKIP_LOCKED, RowLocks
 from tests.support.mirror import Schema
+from txstore.errors import ExpectationFailed
 
 LEDGER = "CREATE TABLE ledger (account INT, number BIGINT, note TEXT, PRIMARY KEY (number, account)) SHARD BY (account)"
 

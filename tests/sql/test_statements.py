@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.errors import ConstraintViolation, NotSupported, StoreError
-from nodes.requests import Column
 from tests.sql.both import difference, gathered
 from tests.support.mirror import Schema
+from txstore.errors import ConstraintViolation, NotSupported, StoreError
+from txstore.protocol.requests import Column
 
 
 def refusal(store, sql, params=()) -> tuple[str, str]:

@@ -7,13 +7,13 @@ import random
 
 import pytest
 
-from nodes.requests import Request, Statement
 from tests.sql.both import Both, Store, difference, gathered
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS
-from txstore.backups.jobs import Jobs
-from txstore.backups.restoring import restore
-from txstore.backups.saving import back_up
+from txstore.protocol.requests import Request, Statement
+from txstore.server.backups.jobs import Jobs
+from txstore.server.backups.restoring import restore
+from txstore.server.backups.saving import back_up
 
 LONG, HUGE = (random.Random(1).randbytes(size).hex() for size in (1_500, 10_000))  # they cannot be compressed
 DEFAULTS = {

@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.errors import BadRequest
 from nodes.sql import types
 from nodes.sql.schema import ShardRows
 from nodes.sql.values import doubles, moments, numerics
@@ -20,6 +19,7 @@ from nodes.sql.values.doubles import ExactSum
 from nodes.storage.merge import merge
 from tests.sql.both import Store, gathered
 from tests.support.mirror import Schema
+from txstore.errors import BadRequest
 
 DOUBLES = st.floats(allow_nan=False)
 FINITE = st.floats(allow_nan=False, allow_infinity=False)

@@ -7,14 +7,14 @@ import re
 from monitoring.checks.rules import CHECKS, TITLES
 from monitoring.selfcheck.checker.anomalies import MEANINGS
 from monitoring.selfcheck.run import WORKLOADS
-from nodes import errors
 from nodes.core.txn import evaluated, steps
-from nodes.errors import StoreError
 from nodes.gateway import gateway
-from nodes.limits import MAX_ROW_BYTES
 from nodes.reports import activity
-from nodes.storage import sqlite_connection
+from nodes.storage.sqlite import connection
 from tests.support.tidy import ROOT, source_files
+from txstore import errors
+from txstore.errors import StoreError
+from txstore.protocol.limits import MAX_ROW_BYTES
 
 DOCS = ROOT / "docs"
 
@@ -33,7 +33,7 @@ def test_each_error_code_of_the_store_has_its_heading() -> None:
 
 
 def test_the_error_headings_match_the_codes_of_the_api() -> None:
-    from txstore.api.errors import TABLE
+    from txstore.server.api.errors import TABLE
 
     assert set(TABLE) == headings("errors.md")
 
@@ -78,7 +78,7 @@ def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
 
 
 def test_each_variable_of_the_front_has_its_row() -> None:
-    code = (DOCS.parent / "txstore" / "config" / "environment.py").read_text()
+    code = (DOCS.parent / "txstore" / "server" / "config" / "environment.py").read_text()
     variables = set(re.findall(r'environment\.get\("(\w+)"\)', code))
     rows = set(re.findall(r"^\| `(\w+)` \|", (DOCS / "operations.md").read_text(), re.MULTILINE))
     assert variables
@@ -96,18 +96,18 @@ def test_each_python_file_that_a_page_names_exists() -> None:
 def test_the_documented_limits_match_the_code() -> None:
     from django.conf import settings
 
-    from txstore.api.endpoints import tokens
+    from txstore.server.api.endpoints import tokens
 
     bounds = {
         ("errors.md", r"the body \(([\d,]+) MiB\)"): settings.MAX_BODY_BYTES >> 20,
         ("errors.md", r"the statements of a request \(([\d,]+)\)"): gateway.MAX_STATEMENTS,
         ("errors.md", r"changes on one shard \(([\d,]+)\)"): evaluated.MAX_IMAGES,
-        ("errors.md", r"of a result \(([\d,]+) on each shard"): sqlite_connection.RESULT_ROWS,
+        ("errors.md", r"of a result \(([\d,]+) on each shard"): connection.RESULT_ROWS,
         ("errors.md", r"reads on one shard \(([\d,]+) MiB\)"): evaluated.MAX_BYTES >> 20,
         ("errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
         ("sql.md", r"\| a row \| ([\d,]+) MiB"): MAX_ROW_BYTES >> 20,
         ("sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
-        ("sql.md", r"\| result \| ([\d,]+) MiB"): sqlite_connection.RESULT_BYTES >> 20,
+        ("sql.md", r"\| result \| ([\d,]+) MiB"): connection.RESULT_BYTES >> 20,
     }
     for (page, pattern), bound in bounds.items():
         (told,) = re.findall(pattern, " ".join((DOCS / page).read_text().split()))

@@ -6,7 +6,7 @@ from typing import Any
 
 from nodes.core.engine import Marks
 from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Ddl, Fragment, Image, TableDef
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 
 ACCOUNTS = TableDef(
     id=2,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from nodes.storage.sqlite_store import SqliteStore
+from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.stores import SqliteStores
 
 TABLE = "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;"

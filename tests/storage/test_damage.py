@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from nodes.errors import StoreDamaged
-from nodes.storage.sqlite import SqliteEngine
-from nodes.storage.sqlite_decisions import SqliteDecisions
-from nodes.storage.sqlite_view import StoreView
+from nodes.storage.sqlite.decisions import SqliteDecisions
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.view import StoreView
 from tests.storage.bank import apply, commits, opened, reads, rows_now, writes
+from txstore.errors import StoreDamaged
 
 HEADER_BYTES, PAGE_BYTES = 100, 4_096
 MARK = "a note that is easy to find"

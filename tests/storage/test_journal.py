@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.errors import Corrupt, Unavailable
 from nodes.storage.journal import Journal
 from nodes.storage.segments import encode_batch, encode_header
 from tests.support.waiting import TIMEOUT_S
+from txstore.errors import Corrupt, Unavailable
 
 
 class Watch:

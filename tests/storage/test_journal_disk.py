@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.errors import Corrupt
 from tests.storage.fake_disk import Disk, Run, replay_of
 from tests.support.waiting import TIMEOUT_S
+from txstore.errors import Corrupt
 
 
 def hold_in_sync(run: Run, *records: bytes) -> int:

@@ -12,9 +12,10 @@ import pytest
 
 from nodes.core.engine import Marks
 from nodes.sql.schema import AddColumns, ColumnDef, CreateTable, DropTable, Fragment, Image, TableDef
-from nodes.storage import sqlite_empty, sqlite_tables
-from nodes.storage.sqlite import SqliteEngine
-from nodes.storage.sqlite_view import StoreView
+from nodes.storage.sqlite import empty
+from nodes.storage.sqlite import tables as sqlite_tables
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.view import StoreView
 from tests.storage.bank import apply, commits, define, forget, is_sound
 
 FIRST = 10
@@ -120,7 +121,7 @@ def test_readers_in_other_threads_see_the_first_row_when_it_is_committed(tmp_pat
 
     def look() -> None:
         seen.append(read(engine, FIRST))
-        sqlite_empty.close()
+        empty.close()
 
     for _ in range(2):
         engine.begin()

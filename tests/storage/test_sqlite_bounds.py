@@ -11,8 +11,9 @@ import pytest
 
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import CheckDef, CreateTable, Fragment, Image
-from nodes.storage import sqlite, sqlite_connection
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite import connection
+from nodes.storage.sqlite import engine as sqlite
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import ACCOUNTS, apply, commits, opened, reads, rows_now, writes
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
@@ -93,14 +94,14 @@ def test_a_bug_in_one_of_our_functions_is_reported_and_harms_nothing(engine: Sql
 @pytest.mark.parametrize(
     ("module", "bound", "value", "fragment"),
     [
-        (sqlite_connection, "RESULT_ROWS", 2, writes("UPDATE t2_1 SET note = '' RETURNING id")),
+        (connection, "RESULT_ROWS", 2, writes("UPDATE t2_1 SET note = '' RETURNING id")),
         (
-            sqlite_connection,
+            connection,
             "RESULT_BYTES",
             40,
             reads("SELECT 'more than twenty letters \u20ac\u20ac\u20ac\u20ac\u20ac\u20ac'"),
         ),
-        (sqlite, "MOST_IMAGES", 2, writes("UPDATE t2_1 SET note = ''")),
+        (sqlite, "MAX_IMAGES", 2, writes("UPDATE t2_1 SET note = ''")),
     ],
 )
 def test_results_and_changes_over_the_bounds_are_refused(
@@ -122,7 +123,7 @@ def test_results_and_changes_over_the_bounds_are_refused(
 def test_an_interrupted_result_does_not_affect_the_next_statement(
     engine: SqliteEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sqlite_connection, "RESULT_ROWS", 0)
+    monkeypatch.setattr(connection, "RESULT_ROWS", 0)
     error = engine.evaluate([reads("SELECT id FROM t2_1; SELECT balance FROM t2_1")]).error
     assert error is not None
     assert error.code == "too_large"

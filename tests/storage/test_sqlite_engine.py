@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Fragment, Image, TableDef
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import apply, commits, creates, history, opened, reads, rows_at, rows_now, stopped_clock, writes
 
 

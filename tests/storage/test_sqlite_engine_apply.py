@@ -12,9 +12,8 @@ from pathlib import Path
 import apsw
 import pytest
 
-from nodes.errors import Corrupt, ReplicaStopped, StoreDamaged, StoreError
 from nodes.sql.schema import ColumnDef, CreateTable, Fragment, Image, TableDef
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import (
     ACCOUNTS,
     ROWS_AT,
@@ -29,6 +28,7 @@ from tests.storage.bank import (
     rows_now,
     writes,
 )
+from txstore.errors import Corrupt, ReplicaStopped, StoreDamaged, StoreError
 
 NOTES = TableDef(3, "notes", 2, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,))
 
@@ -263,7 +263,7 @@ def test_a_commit_fails_if_the_files_applied_slot_has_changed(tmp_path: Path) ->
 
 CHILD = """
 import os, pathlib, sys
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import opened
 from tests.storage.bank import apply_slots
 engine = opened(SqliteEngine(pathlib.Path(sys.argv[1])), (1, 2))

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nodes.sql.schema import Fragment, Image
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import apply, history, opened, reads, rows_at, rows_now, writes
 
 Accounts = dict[int, int]

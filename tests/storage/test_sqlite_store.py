@@ -7,8 +7,8 @@ from pathlib import Path
 import apsw
 import pytest
 
-from nodes.errors import Corrupt
-from nodes.storage.sqlite_store import FORMAT, SqliteStore
+from nodes.storage.sqlite.store import FORMAT, SqliteStore
+from txstore.errors import Corrupt
 
 TABLE = "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;"
 

@@ -12,11 +12,10 @@ import msgspec
 import pytest
 
 from nodes.core.engine import Marks, StoreBlocked
-from nodes.errors import ReplicaStopped, SnapshotTooOld
 from nodes.sql.schema import AddColumns, CheckDef, ColumnDef, CreateTable, Ddl, DropTable, Fragment, Image, TableDef
-from nodes.storage.sqlite import SqliteEngine
-from nodes.storage.sqlite_connection import SqliteConnection
-from nodes.storage.sqlite_view import StoreView
+from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.view import StoreView
 from tests.storage.bank import (
     ACCOUNTS,
     ROWS_AT,
@@ -30,6 +29,7 @@ from tests.storage.bank import (
     rows_now,
     writes,
 )
+from txstore.errors import ReplicaStopped, SnapshotTooOld
 
 LIMIT = ColumnDef("credit", "INT", not_null=True, has_default=True, default=5)
 SCORE = ColumnDef("score", "DOUBLE PRECISION", has_default=True, default="NaN")

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from nodes.core.engine import Evaluation
-from nodes.errors import StoreError
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Fragment, Image
-from nodes.storage.sqlite import SqliteEngine
-from nodes.storage.sqlite_view import StoreView
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.view import StoreView
 from tests.sim.schemas import Author, draw_table
 from tests.storage.bank import ROWS_AT, apply, opened, reads, rows_at, writes
 from tests.support.mirror import Schema
+from txstore.errors import StoreError
 
 TABLES = 25
 TRANSACTIONS = 25

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.storage.sqlite_store import SqliteStore
+from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.stores import SqliteStores
 from tests.storage.small_stores import TABLE, fill, opened
 

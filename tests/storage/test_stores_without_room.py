@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nodes.core.engine import StoreBlocked
-from nodes.storage.sqlite_store import SqliteStore
+from nodes.storage.sqlite.store import SqliteStore
 from tests.storage.small_stores import fill, opened
 
 

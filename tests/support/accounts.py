@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 ACCOUNTS = 12
 BALANCE = 100

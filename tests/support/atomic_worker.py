@@ -132,8 +132,8 @@ def work(wishes: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None
     """Runs one move after another, and at least one."""
     from django.db import Error, close_old_connections, transaction
 
-    from nodes.errors import DID_NOT_HAPPEN, StoreError
     from txstore.atomic import distributed_atomic
+    from txstore.errors import DID_NOT_HAPPEN, StoreError
 
     rng, faults = random.Random(seed), random.Random(seed + 1)
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from random import Random
 
 from monitoring.selfcheck.bank import Transfer, tables
-from nodes.client import Cluster
-from nodes.requests import Request, Statement
 from nodes.sql.keys import shard_of_slot, shard_slot
+from txstore.client import Cluster
+from txstore.protocol.requests import Request, Statement
 
-ACCOUNTS, START_BALANCE, MOST_MOVED = 300, 1000, 5
+ACCOUNTS, START_BALANCE, MAX_MOVED = 300, 1000, 5
 NUMBERS_PER_CLIENT = 1_000_000_000
 TABLES = (*tables(), "CREATE TABLE counters (id INT PRIMARY KEY, value BIGINT NOT NULL)")
 COUNT_UP = "UPDATE counters SET value = value + 1 WHERE id = $1 RETURNING value"
@@ -74,7 +74,7 @@ class Moves:
         while (third := shard(("BIGINT",), self.next_number, self.shards)) in pair:
             self.next_number += 1
         self.next_number += 1
-        return self.next_number - 1, source, target, self.rng.randint(1, MOST_MOVED), (*pair, third)
+        return self.next_number - 1, source, target, self.rng.randint(1, MAX_MOVED), (*pair, third)
 
 
 def transfer_statements(number: int, source: int, target: int, amount: int) -> list[tuple[str, list[int]]]:

@@ -23,13 +23,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from nodes.client import Cluster
-from nodes.errors import StoreError
 from nodes.runtime.node import MUST_NOT_RUN
 from tests.support import logs
 from tests.support.processes import state_of, tied_to_us
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
-from txstore.config.home import Home, Shape
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.server.config.home import Home, Shape
 
 ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"

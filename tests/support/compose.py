@@ -12,9 +12,9 @@ from typing import Any
 
 import psycopg
 
-from nodes.client import Cluster
 from tests.support import composition, containers, postgres
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
 
 TABLE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)"
 

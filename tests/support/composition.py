@@ -16,7 +16,7 @@ from opentelemetry.sdk import environment_variables as opentelemetry_variables
 
 from nodes.runtime.config import METRICS
 from nodes.runtime.config import VARIABLES as NODE_VARIABLES
-from nodes.wire.credentials import CLIENT, FILES, OPERATOR
+from txstore.protocol.credentials import CLIENT, FILES, OPERATOR
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "docker"

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from nodes.helpers.priority import KEEP_PRIORITY
+from nodes.workers.priority import KEEP_PRIORITY
 from tests.support import composition, image, logs
 from tests.support.cluster import ROOT
 from tests.support.processes import tied_to_us

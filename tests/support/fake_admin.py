@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
-from nodes.requests import Fate, StatementText, Step, Trace, Transaction, Transactions
+from txstore.protocol import ids
+from txstore.protocol.requests import Fate, StatementText, Step, Trace, Transaction, Transactions
 
 TXN = ids.to_text(ids.mint(7 << 16, 2, 1, 1, "c1", b"abc"))
 OTHER = ids.to_text(ids.mint(7 << 16, 1, 1, 9, "c1", b"abc"))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes import ids
-from nodes.errors import NotFound
-from nodes.requests import (
+from txstore.errors import NotFound
+from txstore.protocol import ids
+from txstore.protocol.requests import (
     COMMITTED,
     Begun,
     Fate,
@@ -22,7 +22,7 @@ from nodes.requests import (
     Trace,
     Transactions,
 )
-from nodes.workload import Workload
+from txstore.protocol.workload import Workload
 
 TOKEN = "the-token-of-this-test"
 TXN = ids.to_text(ids.mint(7 << 16, 1, 1, 1, "c1", b"abc"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.feed import Changes, RowChange
+from txstore.protocol.feed import Changes, RowChange
 
 Rows = dict[Any, dict[str, Any]]
 

@@ -19,7 +19,7 @@ from tests.support.receiver import Receiver
 from tests.support.rest import Door
 from tests.support.up import processes_of
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home
+from txstore.server.config.home import Home
 
 PATH = "/api/v1/health"
 

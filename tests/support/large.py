@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.client import Transaction
+from txstore.client import Transaction
 
 TABLE = "CREATE TABLE events (id BIGINT PRIMARY KEY, amount BIGINT NOT NULL CHECK (amount >= 0), note TEXT)"
 TOTALS = "SELECT count(*), sum(amount) FROM events"

@@ -7,9 +7,9 @@ import random
 import threading
 from typing import Any
 
-from nodes.client import Cluster
-from nodes.errors import StoreError
 from tests.support.cluster import LocalCluster
+from txstore.client import Cluster
+from txstore.errors import StoreError
 
 ACCOUNTS = 8
 TABLE = "CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"

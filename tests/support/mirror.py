@@ -13,19 +13,19 @@ from functools import cache
 from pathlib import Path
 
 import nodes
-from nodes.mirror.analysis import analyse
-from nodes.mirror.definitions import PlanChange
-from nodes.mirror.work import process, with_mirror
-from nodes.requests import DEFAULT_TIMES, Params
+from nodes.postgres.analysis import analyse
+from nodes.postgres.definitions import PlanChange
+from nodes.postgres.work import process, with_mirror
 from nodes.sql.binding import Binder
 from nodes.sql.bound import Bound
 from nodes.sql.ddl.planner import Request, SchemaChange
 from nodes.sql.plan import Plan
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Ddl, TableDef
 from nodes.sql.text import NUMBERED, style_of
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
+from txstore.protocol.requests import DEFAULT_TIMES, Params
 
-_KEEPER = "from nodes.mirror.server import Server; it = Server(); print(it.home, flush=True); it.keep(0)"
+_KEEPER = "from nodes.postgres.server import Server; it = Server(); print(it.home, flush=True); it.keep(0)"
 
 
 @cache

@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from nodes.mirror.server import Server
+from nodes.postgres.server import Server
 
 SETTINGS = ("listen_addresses=", "fsync=off", "jit=off", "TimeZone=UTC", "log_min_messages=log", "log_checkpoints=off")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes import ids
-from nodes.requests import COMMITTED, Transaction
+from txstore.protocol import ids
+from txstore.protocol.requests import COMMITTED, Transaction
 
 
 def transaction(counter: int, begun_us: int = 0, took_us: int = 0, node: int = 1, time: int = 5) -> Transaction:

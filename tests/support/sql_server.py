@@ -37,7 +37,10 @@ class SqlServer:
     def __enter__(self) -> SqlServer:
         self.web.prepare()
         with self.log.open("ab") as log:
-            command, environment = [*tied_to_us(), sys.executable, "-m", "txstore.pgwire"], os.environ | self._variables
+            command, environment = (
+                [*tied_to_us(), sys.executable, "-m", "txstore.server.pgwire"],
+                os.environ | self._variables,
+            )
             self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
         eventually(lambda: self._answers() or self.process.poll() is not None)
         assert self.process.poll() is None, self.log.read_text()

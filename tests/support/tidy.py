@@ -16,26 +16,26 @@ FUNCTION_LINES_MAX = 50
 # A module may import from its own floor (layer) or a lower one. The longest matching name applies.
 FLOORS = {
     "nodes.constants": 0,
-    "nodes.ids": 0,
-    "nodes.limits": 0,
-    "nodes.version": 0,
-    "nodes.errors": 0,
-    "nodes.requests": 0,
-    "nodes.tokens": 0,
-    "nodes.workload": 0,
-    "nodes.json_values": 0,
+    "txstore.protocol.ids": 0,
+    "txstore.protocol.limits": 0,
+    "txstore.version": 0,
+    "txstore.errors": 0,
+    "txstore.protocol.requests": 0,
+    "txstore.protocol.lexer": 0,
+    "txstore.protocol.workload": 0,
+    "txstore.protocol.json_values": 0,
     "nodes.fairness": 0,
-    "nodes.feed": 0,
-    "nodes.zones": 0,
+    "txstore.protocol.feed": 0,
+    "txstore.protocol.zones": 0,
     "nodes.metrics": 0,
     "nodes.core": 1,
     "nodes.sql": 1,
     "nodes.storage": 2,
     "nodes.wire": 2,
-    "nodes.mirror": 2,
-    "nodes.helpers": 3,
+    "nodes.postgres": 2,
+    "nodes.workers": 3,
     "nodes.runtime": 3,
-    "nodes.client": 3,
+    "txstore.client": 3,
     "nodes": 3,
     "monitoring": 4,
     "txstore": 5,
@@ -46,11 +46,11 @@ FLOORS = {
 }
 # The packages of a running node. Clients and Django reach it over the network only.
 NODE = ("nodes.runtime", "nodes.gateway", "nodes.replicas", "nodes.network", "nodes.reports")
-INSIDE = ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", "nodes.mirror", *NODE)
+INSIDE = ("nodes.core", "nodes.sql", "nodes.storage", "nodes.wire", "nodes.postgres", *NODE)
 # In each pair, the first package must never import the second, regardless of their floors.
 FORBIDDEN = [
-    *(("nodes.client", package) for package in NODE),
-    *((package, "nodes.client") for package in NODE),
+    *(("txstore.client", package) for package in NODE),
+    *((package, "txstore.client") for package in NODE),
     ("nodes", "django"),
     ("nodes", "rest_framework"),
     ("nodes", "celery"),
@@ -66,17 +66,17 @@ RESERVED = [
         (
             "nodes.runtime",
             "nodes.network",
-            "nodes.helpers",
+            "nodes.workers",
             "nodes.metrics.endpoint",
-            "nodes.client.aio",
-            "txstore.web",
-            "txstore.pgwire",
+            "txstore.client.aio",
+            "txstore.server.web",
+            "txstore.server.pgwire",
             "tests",
             "benchmarks",
             "docs",
         ),
     ),
-    ("uvloop", ("nodes.runtime", "nodes.client.aio", "txstore.pgwire", "tests", "benchmarks")),
+    ("uvloop", ("nodes.runtime", "txstore.client.aio", "txstore.server.pgwire", "tests", "benchmarks")),
     ("pickle", ()),
 ]
 # The markers are split in two, so that this file passes its own check.

@@ -15,7 +15,7 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 from nodes.compiled import INTERPRETED
-from nodes.helpers.priority import KEEP_PRIORITY
+from nodes.workers.priority import KEEP_PRIORITY
 
 FIXED_SEED = 0
 # Two workers get these folders, and the third gets all others. The three take about equally long in each tier.

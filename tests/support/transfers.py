@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 from random import Random
 
-from nodes.client import Cluster
-from nodes.errors import HAPPENED, UNKNOWN, StoreError
 from tests.support import bank
 from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.errors import HAPPENED, UNKNOWN, StoreError
 
 MOVERS = 4
 

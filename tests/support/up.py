@@ -11,8 +11,8 @@ from pathlib import Path
 from tests.support import logs
 from tests.support.cluster import ROOT, free_ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home
-from txstore.machine.up import is_free
+from txstore.server.config.home import Home
+from txstore.server.launcher.up import is_free
 
 
 class Up:

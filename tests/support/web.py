@@ -13,12 +13,12 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from nodes.errors import HAPPENED, UNKNOWN
 from tests.support import proof
 from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports
 from tests.support.processes import tied_to_us
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home, Shape
+from txstore.errors import HAPPENED, UNKNOWN
+from txstore.server.config.home import Home, Shape
 
 PATH = "/api/v1/transactions"
 
@@ -136,7 +136,7 @@ class WebServer:
         """Prepares Django's database, starts the server and waits until it answers."""
         self.prepare()
         with self.log.open("ab") as log:
-            command = [*tied_to_us(), sys.executable, "-m", "txstore.web"]
+            command = [*tied_to_us(), sys.executable, "-m", "txstore.server.web"]
             self._process = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
         eventually(lambda: self._answers() or self._process.poll() is not None)
         assert self._process.poll() is None, self.log.read_text()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from txstore.web.crowd import BYTES_A_SECOND, PHASES, STRANGERS_A_SECOND, Crowd
+from txstore.server.web.crowd import BYTES_A_SECOND, PHASES, STRANGERS_A_SECOND, Crowd
 
 
 class Line:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from txstore.web.lanes import RETRY_AFTER_MAX_S, Full, Lane
+from txstore.server.web.lanes import RETRY_AFTER_MAX_S, Full, Lane
 
 Job = tuple[str, int]
 

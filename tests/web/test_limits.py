@@ -9,7 +9,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from tests.support.tidy import ROOT
-from txstore.web.limits import Limits, limits_from
+from txstore.server.web.limits import Limits, limits_from
 
 
 def test_an_unset_limit_has_its_default() -> None:

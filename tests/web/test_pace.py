@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodes.fairness import repaid
-from txstore.web.pace import ALLOWANCE, CHEAP_S, LATE_S, LEAST, Pace
+from txstore.server.web.pace import ALLOWANCE, CHEAP_S, LATE_S, LEAST, Pace
 
 TICK_S = 0.02
 

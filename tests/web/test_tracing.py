@@ -10,10 +10,10 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from nodes.core.txn import steps
-from nodes.errors import Unavailable
-from nodes.requests import Step, Trace
-from txstore.tracing import fetcher
-from txstore.tracing.switch import is_configured
+from txstore.errors import Unavailable
+from txstore.protocol.requests import Step, Trace
+from txstore.server.tracing import fetcher
+from txstore.server.tracing.switch import is_configured
 
 ON = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318"}
 STEPS = [
@@ -87,4 +87,4 @@ def test_lookups_are_limited_for_each_user_and_in_total() -> None:
     for second in range(1, 100):
         scene.now = second
         admitted.append(scene.admitted("alice"))
-    assert sum(admitted) == fetcher.MOST_WAITING
+    assert sum(admitted) == fetcher.MAX_WAITING

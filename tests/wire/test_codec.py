@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.wire.codec import Codec
-from nodes.wire.frames import FrameError
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import FrameError
 
 
 class Ask(msgspec.Struct, array_like=True, tag=1):

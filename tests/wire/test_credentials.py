@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.wire.credentials import CLIENT, FILES, NODE, OPERATOR, Credential, Credentials, SecretFile, lines_of
+from txstore.protocol.credentials import CLIENT, FILES, NODE, OPERATOR, Credential, Credentials, SecretFile, lines_of
 
 FIRST, SECOND = "the first secret of all", "the second secret of all"
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.wire.frames import FrameError, Splitter, encode_frame
+from txstore.protocol.frames import FrameError, Splitter, encode_frame
 
 
 def test_a_frame_is_its_length_and_its_body() -> None:

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.errors import AuthenticationFailed
-from nodes.wire.credentials import CLIENT, NODE, OPERATOR, Secrets
-from nodes.wire.frames import FORMAT, FrameError
-from nodes.wire.handshake import Greeting, Handshake, Hello, Introduction, Proof, Refused, encode_refusal
+from txstore.errors import AuthenticationFailed
+from txstore.protocol.credentials import CLIENT, NODE, OPERATOR, Secrets
+from txstore.protocol.frames import FORMAT, FrameError
+from txstore.protocol.handshake import Greeting, Handshake, Hello, Introduction, Proof, Refused, encode_refusal
 
 ROLES = (NODE, CLIENT, OPERATOR)
 SECRETS = {role: f"the secret of a {role}".encode() for role in ROLES}

@@ -20,17 +20,17 @@ from typing import ParamSpec, TypeVar
 
 from django.db import Error, transaction
 
-from nodes.errors import DID_NOT_HAPPEN, StoreError
 from txstore.atomic.coordinator import Call, block, is_open
 from txstore.atomic.databases import sqlstate
 from txstore.atomic.snapshot import one_moment
 from txstore.client.blocks import Blocks
+from txstore.errors import DID_NOT_HAPPEN, StoreError
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 CALLED_AGAIN_S = 10.0  # no retry begins later than this after the first attempt
-PAUSE_S, MOST_PAUSE_S = 0.02, 1.0
+PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
 LOST = ("40001", "40P01")  # serialization failure, deadlock
 
 
@@ -71,7 +71,7 @@ class distributed_atomic(_OfDatabases):  # noqa: N801 (it is used as a function)
                 if call.is_committed or not _is_lost(error) or time.monotonic() > until:
                     raise
             time.sleep(random.uniform(0, pause))
-            pause = min(2 * pause, MOST_PAUSE_S)
+            pause = min(2 * pause, MAX_PAUSE_S)
 
     def _begin(self) -> AbstractContextManager[None]:
         return block(self._using, **self._options)

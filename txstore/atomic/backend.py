@@ -11,12 +11,12 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from django.db import Error, connections, transaction
 
-from nodes.requests import Statement
-from nodes.workload import owner_of
 from txstore.atomic import decisions, group_commit
 from txstore.atomic.databases import refuse_transaction
 from txstore.atomic.decisions import Decided, Part
-from txstore.client import cluster
+from txstore.client.django_settings import cluster
+from txstore.protocol.requests import Statement
+from txstore.protocol.workload import owner_of
 from txstore.transactional import Scope
 
 

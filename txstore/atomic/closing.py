@@ -11,16 +11,16 @@ from collections import deque
 from datetime import datetime
 from typing import NamedTuple
 
-from nodes.errors import StoreError
-from nodes.requests import MOST_NOTES
 from txstore.atomic import decisions
 from txstore.atomic.databases import name_of
-from txstore.client import cluster
+from txstore.client.django_settings import cluster
+from txstore.errors import StoreError
+from txstore.protocol.requests import MAX_NOTES
 
 logger = logging.getLogger(__name__)
 
 EVERY_S = 2.0
-PAGE = MOST_NOTES // 2  # each part has two notes
+PAGE = MAX_NOTES // 2  # each part has two notes
 
 
 class Committed(NamedTuple):

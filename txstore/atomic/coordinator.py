@@ -25,14 +25,14 @@ from typing import Any, NamedTuple, Protocol
 
 from django.db import DatabaseError, Error, connections, transaction
 
-from nodes.errors import DID_NOT_HAPPEN, BadRequest, StoreError
 from txstore.atomic import commands, decisions, group_commit, recovery
 from txstore.atomic.backend import BackendTables
 from txstore.atomic.closing import Committed, committed
 from txstore.atomic.databases import is_backend, is_within_test, refuse, sqlstate
 from txstore.atomic.decisions import Decided, Part
 from txstore.atomic.statements import new_label, watched
-from txstore.client import cluster
+from txstore.client.django_settings import cluster
+from txstore.errors import DID_NOT_HAPPEN, BadRequest, StoreError
 from txstore.transactional import Scope, entered, follow, is_within, part_of
 
 logger = logging.getLogger(__name__)

@@ -21,11 +21,11 @@ from typing import NamedTuple
 from uuid import uuid4
 
 from monitoring.checks.databases import OWN
-from nodes.client import Cluster
-from nodes.errors import ConstraintViolation, NotFound, StoreError, Unavailable
-from nodes.requests import COMMITTED
-from nodes.workload import Search
 from txstore.atomic.databases import name_of
+from txstore.client import Cluster
+from txstore.errors import ConstraintViolation, NotFound, StoreError, Unavailable
+from txstore.protocol.requests import COMMITTED
+from txstore.protocol.workload import Search
 
 EXPIRES = timedelta(minutes=10)
 TABLE = """CREATE TABLE IF NOT EXISTS txstore_decisions (

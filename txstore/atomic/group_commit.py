@@ -14,10 +14,10 @@ from copy import deepcopy
 from queue import SimpleQueue
 from typing import NamedTuple
 
-from nodes.errors import Conflict, ConstraintViolation, OutcomeUnknown, StoreError
 from txstore.atomic import decisions
 from txstore.atomic.decisions import Decided, Part
-from txstore.client import cluster
+from txstore.client.django_settings import cluster
+from txstore.errors import Conflict, ConstraintViolation, OutcomeUnknown, StoreError
 
 FULL_PARTS = 20  # nodes plan the INSERT of a larger group in a helper process, which is slower
 TIMEOUT_S, LEAST_TIMEOUT_S = 10.0, 1.0

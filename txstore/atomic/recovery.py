@@ -26,15 +26,15 @@ from typing import Any, NamedTuple
 from django.conf import settings
 from django.db import Error, connections
 
-from nodes.client import Cluster
-from nodes.client.threads import refuse_gevent
-from nodes.errors import StoreError
-from nodes.requests import ABORTED, COMMITTED, EXPIRED
 from txstore.atomic import closing, commands, deadlocks, decisions, group_commit
 from txstore.atomic.closing import Committed, committed
 from txstore.atomic.databases import IDENTITY, of_postgresql
 from txstore.atomic.turns import Turns
-from txstore.client import cluster
+from txstore.client import Cluster
+from txstore.client.django_settings import cluster
+from txstore.client.threads import refuse_gevent
+from txstore.errors import StoreError
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED
 
 logger = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ ALONE = f"SET LOCAL lock_timeout = {{}}; SELECT pg_advisory_lock({LOCK})"  # one
 BEGIN = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
 LET_GO = f"SELECT pg_advisory_unlock({LOCK})"
 LOCK_TIMEOUT = "55P03"
-HOLD_MS, MOST_HOLD_MS = 200, 1_000  # the first and the longest lock timeout; new commits wait that long
+HOLD_MS, MAX_HOLD_MS = 200, 1_000  # the first and the longest lock timeout; new commits wait that long
 TRIED_S = 10.0
 
 
@@ -73,7 +73,7 @@ def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
             )
             raise OperationalError(f"{words} is prepared in {late} and not settled (see `manage.py settle_prepared`)")
         time.sleep(random.uniform(0.1, 0.5) * hold_ms / 1000)
-        hold_ms = min(2 * hold_ms, MOST_HOLD_MS)
+        hold_ms = min(2 * hold_ms, MAX_HOLD_MS)
 
 
 def _is_locked(alias: str, hold_ms: int, locks: ExitStack) -> bool:

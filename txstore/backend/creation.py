@@ -9,7 +9,7 @@ from typing import Any
 from django.conf import settings
 from django.db.backends.postgresql import creation
 
-from txstore.machine.scratch import scratch_cluster
+from txstore.server.launcher.scratch import scratch_cluster
 
 _CONNECTION = ("HOST", "PORT", "USER", "PASSWORD", "OPTIONS")
 _OF_DJANGO = ("server_side_binding", "pool", "cursor_factory", "prepare_threshold", "isolation_level", "options")

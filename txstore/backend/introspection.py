@@ -6,7 +6,7 @@ from typing import Any
 
 from django.db.backends.postgresql import introspection
 
-from nodes.workload import COORDINATION_TABLES
+from txstore.protocol.workload import COORDINATION_TABLES
 
 # The store's results do not tell the lengths of their types, so these come from the catalog.
 _LENGTHS = """SELECT attname, information_schema._pg_char_max_length(atttypid, atttypmod),

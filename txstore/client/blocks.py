@@ -17,7 +17,9 @@ T = TypeVar("T")
 
 LATE = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
-_entered: ContextVar[tuple[AbstractContextManager[Any], ...]] = ContextVar("txstore.client.blocks", default=())
+_entered: ContextVar[tuple[AbstractContextManager[Any], ...]] = ContextVar(
+    "txstore.client.blocks", default=()
+)
 """Holds the open blocks of this thread or task. The innermost comes last."""
 
 
@@ -25,7 +27,7 @@ def refuse_late(function: Callable[..., Any]) -> None:
     """Raises TypeError for a coroutine function or a generator."""
     if any(is_late(function) for is_late in LATE):
         words = "runs after its call has returned, so it cannot be in a transaction or hold a lock; for coroutines, use"
-        raise TypeError(f"{function.__qualname__} {words} nodes.client.aio")
+        raise TypeError(f"{function.__qualname__} {words} txstore.client.aio")
 
 
 class Blocks(ABC, Generic[T]):

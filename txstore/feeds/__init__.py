@@ -3,5 +3,5 @@
 from django.dispatch import Signal
 
 changed = Signal()
-"""`manage.py feed` sends this with the keyword arguments `name`, `table` and `page`, which is a `nodes.feed.Changes`.
+"""`manage.py feed` sends this with the keyword arguments `name`, `table` and `page`, which is a `txstore.protocol.feed.Changes`.
 If a receiver raises an exception, all receivers get the page again."""

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NoReturn
 
-from nodes.client import Lock
-from nodes.client.feeds import HEARTBEAT_S
-from nodes.errors import UNKNOWN, LockLost, StoreError
-from nodes.feed import Changes
-from nodes.requests import Request, Statement
-from txstore.client import cluster
+from txstore.client import Lock
+from txstore.client.django_settings import cluster
+from txstore.client.feeds import HEARTBEAT_S
+from txstore.errors import UNKNOWN, LockLost, StoreError
+from txstore.protocol.feed import Changes
+from txstore.protocol.requests import Request, Statement
 
 TTL_S = 10.0
 RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history

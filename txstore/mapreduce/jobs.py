@@ -16,11 +16,11 @@ from uuid import uuid4
 
 from django.utils.module_loading import import_string
 
-from nodes.client import Cluster
-from nodes.client.arguments import Past
-from nodes.client.statements import Params
-from nodes.errors import StoreError
 from txstore import client
+from txstore.client import Cluster
+from txstore.client.arguments import Past
+from txstore.client.statements import Params
+from txstore.errors import StoreError
 from txstore.mapreduce import table
 from txstore.mapreduce.table import TIMEOUT_S, Definition
 from txstore.mapreduce.tasks import map_shard

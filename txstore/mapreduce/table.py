@@ -12,8 +12,8 @@ from uuid import uuid4
 
 from kombu.utils.json import dumps, loads
 
-from nodes.client import Cluster, Lock
-from nodes.requests import Value
+from txstore.client import Cluster, Lock
+from txstore.protocol.requests import Value
 
 TIMEOUT_S = 60.0  # for each request, so that a job outlasts the loss of a node
 

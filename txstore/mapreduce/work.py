@@ -12,12 +12,12 @@ from typing import Any
 
 from django.utils.module_loading import import_string
 
-from nodes.client import Cluster
-from nodes.errors import UNKNOWN, ExpectationFailed, LockLost, LockNotAvailable, StoreError
+from txstore.client import Cluster
+from txstore.errors import UNKNOWN, ExpectationFailed, LockLost, LockNotAvailable, StoreError
 from txstore.mapreduce import table
 from txstore.mapreduce.table import TIMEOUT_S, Definition, Task
 
-MOST_ATTEMPTS = 5  # a task that kills its worker must not do so for ever
+MAX_ATTEMPTS = 5  # a task that kills its worker must not do so for ever
 
 logger = logging.getLogger(__name__)
 
@@ -40,8 +40,8 @@ def fold(reduced: dict[Any, Any], pairs: Iterable[tuple[Any, Any]], reduce: Call
 
 def _run(task: Task) -> None:
     number, definition = task.begin()
-    if number > MOST_ATTEMPTS:
-        task.fail(f"it was begun {MOST_ATTEMPTS} times, and each time its worker died or lost the store")
+    if number > MAX_ATTEMPTS:
+        task.fail(f"it was begun {MAX_ATTEMPTS} times, and each time its worker died or lost the store")
         return
     try:
         task.finish(_reduced(task, definition))

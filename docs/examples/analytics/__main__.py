@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from docs.examples.analytics import payments, with_arrow, with_celery
 from docs.examples.analytics.payments import TIMEOUT_S, Revenue
 from docs.examples.home import addresses_and_secret
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 
 def ways(cluster: Cluster, ts: int, folder: Path, has_spark: bool) -> Iterator[tuple[str, Revenue]]:

@@ -11,7 +11,7 @@ from random import Random
 from threading import Event
 from uuid import uuid4
 
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 NEW_YEAR = datetime(2025, 1, 1, tzinfo=UTC)
 DAYS, CUSTOMERS = 30, 101

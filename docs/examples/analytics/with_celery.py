@@ -7,8 +7,8 @@ from datetime import date
 from decimal import Decimal
 
 from docs.examples.analytics.payments import ROWS, Revenue
-from txstore.management.transfers import display
 from txstore.mapreduce.jobs import map_reduce
+from txstore.server.management.transfers import display
 
 
 def by_day_and_customer(day: str, customer: int, amount: str) -> Iterator[tuple[tuple[date, int], Decimal]]:

@@ -17,7 +17,7 @@ from docs.examples.home import addresses_and_secret
 from docs.examples.shop import tables
 from docs.examples.shop.orders import Refused, order_page, place_order, register, revenue_per_day
 from docs.examples.shop.returns import take_back
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 NEW_YEAR = datetime(2025, 1, 1, tzinfo=UTC)
 PRODUCTS = [{"name": "teapot", "price": "24.90", "stock": 2}, {"name": "cup", "price": "3.95", "stock": 20}]

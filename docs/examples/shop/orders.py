@@ -10,8 +10,8 @@ from datetime import date
 from decimal import Decimal
 from uuid import UUID
 
-from nodes.client import Cluster, Transaction
-from nodes.errors import ConstraintViolation
+from txstore.client import Cluster, Transaction
+from txstore.errors import ConstraintViolation
 
 ORDER_PAGE = """
     SELECT c.name, c.email, p.name, l.pieces, l.price

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 NAMES = "shop_payments, shop_lines, shop_orders, shop_products, shop_customers"
 DEFINITIONS = (

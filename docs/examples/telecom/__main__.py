@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from docs.examples.home import addresses_and_secret
 from docs.examples.telecom.numbers import Refused, balance_of, create_tables, port, top_up
-from nodes.client.aio import Cluster
-from nodes.errors import OutcomeUnknown
+from txstore.client.aio import Cluster
+from txstore.errors import OutcomeUnknown
 
 Result = TypeVar("Result")
 

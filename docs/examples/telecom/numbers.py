@@ -5,8 +5,8 @@ These functions use the asyncio client. Amounts are in cents.
 
 from __future__ import annotations
 
-from nodes.client.aio import Cluster
-from nodes.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown
+from txstore.client.aio import Cluster
+from txstore.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown
 
 TABLES = (
     "telecom_operators (name TEXT PRIMARY KEY, numbers INT NOT NULL, owed BIGINT NOT NULL)",

@@ -36,16 +36,16 @@ from monitoring.selfcheck.checker.history import Transaction
 ANTI = RW | PREDICATE_RW
 ALL = WW | WR | ANTI | PROCESS | REALTIME | TIMED
 CYCLES_TRIED = 100
-MOST_REPORTED = 10
+MAX_REPORTED = 10
 
 Step = tuple[Transaction, bool]  # and whether an rw edge led there
 
 
 def find(graph: Graph) -> list[Anomaly]:
-    """Returns at most MOST_REPORTED anomalies, smallest component first."""
+    """Returns at most MAX_REPORTED anomalies, smallest component first."""
     vertices = graph.vertices()
     knots = components(vertices, graph.onward(set(vertices), ALL))
-    return [Knot(graph, knot).worst() for knot in sorted(knots, key=len)[:MOST_REPORTED]]
+    return [Knot(graph, knot).worst() for knot in sorted(knots, key=len)[:MAX_REPORTED]]
 
 
 class Knot:

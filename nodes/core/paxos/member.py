@@ -39,7 +39,7 @@ from nodes.core.paxos.messages import (
     TakeOver,
 )
 from nodes.core.replicated_log import START, Point, ReplicatedLog, Timing
-from nodes.ids import MAX_NODE
+from txstore.protocol.ids import MAX_NODE
 
 SOON_TICKS = 4  # the longest election timeout after a sign of trouble, such as a broken connection to the leader
 NEVER = 1 << 30  # ticks

@@ -21,7 +21,7 @@ from nodes.core.entry import Entry
 from nodes.core.membership import MARK, Configuration, decode_members, founded, newer
 from nodes.core.raft.messages import LogSuffix
 from nodes.core.replicated_log import START, Point
-from nodes.errors import Corrupt
+from txstore.errors import Corrupt
 
 NOBODY_YET = founded()
 

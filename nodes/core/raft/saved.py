@@ -9,7 +9,7 @@ from nodes.core.membership import Configuration, Joined
 from nodes.core.raft.log import RaftLog
 from nodes.core.raft.messages import NOBODY, Compacted, HardState, LogSuffix
 from nodes.core.replicated_log import START, Point
-from nodes.errors import Corrupt
+from txstore.errors import Corrupt
 
 
 @dataclass(slots=True)

@@ -20,7 +20,7 @@ it does not know the date, the gateway ignores that wound.
 
 from __future__ import annotations
 
-from nodes import ids
+from txstore.protocol import ids
 
 DATED_AFTER_TICKS = 2  # most requests have finished by then and never need a date
 _UNDATED = 0x80  # the top bit, which is clear in every oracle timestamp

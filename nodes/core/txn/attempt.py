@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
-from nodes import ids
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import steps
 from nodes.core.txn.messages import (
@@ -43,8 +42,9 @@ from nodes.core.txn.messages import (
     Voted,
     Wound,
 )
-from nodes.errors import ErrorInfo
 from nodes.sql.schema import Fragment, ShardRows
+from txstore.errors import ErrorInfo
+from txstore.protocol import ids
 
 EXECUTING, DECIDING, OVER = range(3)
 CATALOG = "s0"

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from nodes import ids
 from nodes.core.engine import Decisions
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, Host
@@ -36,7 +35,8 @@ from nodes.core.txn.entries import (
     encode,
 )
 from nodes.core.txn.messages import Acknowledge, AskFate, AskKey, Decide, Decided, FateKnown, InDoubt, NotHome, Outcome
-from nodes.requests import ABORTED, COMMITTED, EXPIRED, UNDECIDED
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, UNDECIDED
 
 RESERVATION_MS = 3_000
 RESEND_TICKS = 20

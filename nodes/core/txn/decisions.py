@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from nodes import ids
 from nodes.core.engine import Decisions, HomeMarks, StoreBlocked
 from nodes.core.entry import Entry
 from nodes.core.membership import MARK, Configuration, decode_members
@@ -29,6 +28,7 @@ from nodes.core.txn.entries import (
 )
 from nodes.core.txn.messages import KeyBinding, KeyRecord, decode_key_record
 from nodes.core.txn.remembered import RememberedIds
+from txstore.protocol import ids
 
 KEY_TAKEN = "its key belongs to another transaction, or is fenced"
 FLUSH_ENTRIES = 1_000

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 
 from nodes.core.txn.messages import KeyBinding
-from nodes.errors import ErrorInfo
 from nodes.sql.schema import Ddl, Image, ShardRows
+from txstore.errors import ErrorInfo
 
 FENCED = "fenced"  # the reason of an abort that a fence caused
 

@@ -9,10 +9,10 @@ from nodes.core.engine import Engine
 from nodes.core.locks import IS, IX, JOIN, MODES, Node, X
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.states import Active, LockNeed
-from nodes.errors import ErrorInfo
-from nodes.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 from nodes.sql import keys
 from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image, ShardRows
+from txstore.errors import ErrorInfo
+from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 QUICK_MS = 5.0  # a statement may block the event loop this long; a helper process runs slower ones
 QUICK_FRAGMENTS, QUICK_VALUES = 100, 2_000  # measured: an INSERT of more values hardly ever ends within QUICK_MS

@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from nodes import ids
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import Host
 from nodes.core.locks import LockTable
@@ -26,9 +25,10 @@ from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.spilling import Spilling
 from nodes.core.txn.states import EVALUATING, LOCKING, Active, LockNeed
 from nodes.core.work import Evaluate
-from nodes.errors import ErrorInfo, StoreError
 from nodes.sql.patience import TakesLong
 from nodes.sql.schema import Fragment
+from txstore.errors import ErrorInfo, StoreError
+from txstore.protocol import ids
 
 
 class Participant(Protocol):

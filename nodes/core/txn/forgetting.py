@@ -10,13 +10,13 @@ message meets a record or a refusal. Retention is measured in elapsed ticks (ela
 
 from __future__ import annotations
 
-from nodes import ids
 from nodes.core.host import Host
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.elapsed import Elapsed
 from nodes.core.txn.entries import MoveMarks, encode
 from nodes.core.txn.participant import Participant
 from nodes.core.txn.shard_state import ShardState
+from txstore.protocol import ids
 
 
 class Forgetting:

@@ -27,10 +27,10 @@ from typing import Any
 
 import msgspec
 
-from nodes import ids
 from nodes.core.oracle import TimestampReply, TimestampRequest
-from nodes.errors import ErrorInfo
 from nodes.sql.schema import Fragment, ShardRows
+from txstore.errors import ErrorInfo
+from txstore.protocol import ids
 
 # `Execute.finish` takes these values. HOLD keeps the locks and images in the leader's memory for the next step. CONFIRM
 # ends, without an entry, a transaction that wrote on no shard.
@@ -226,7 +226,7 @@ class AskFate(msgspec.Struct, array_like=True, tag=12):
 
 
 class FateKnown(msgspec.Struct, array_like=True, tag=13):
-    """Answers AskFate with a `state` from nodes.requests, or with "" and a `leader` hint if the node does not lead the
+    """Answers AskFate with a `state` from txstore.protocol.requests, or with "" and a `leader` hint if the node does not lead the
     home. The home has forgotten the ids dated up to `known_since`."""
 
     number: int

@@ -57,7 +57,7 @@ from nodes.core.txn.states import (
     Active,
     LockNeed,
 )
-from nodes.errors import ErrorInfo
+from txstore.errors import ErrorInfo
 
 MAX_ACTIVE = 4_096
 MAX_REMEMBERED = 10_000

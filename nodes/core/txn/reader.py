@@ -21,8 +21,8 @@ from nodes.core.txn.evaluated import QUICK_MS, may_be_quick
 from nodes.core.txn.messages import BEHIND, FAILED, STALE, SnapshotRead, SnapshotRefused, SnapshotRows
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.work import ReadRows
-from nodes.errors import SnapshotTooOld, StoreError
 from nodes.sql.patience import TakesLong
+from txstore.errors import SnapshotTooOld, StoreError
 
 
 class Reader:

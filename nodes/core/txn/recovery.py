@@ -10,11 +10,11 @@ See docs/architecture/6-two-phase-commit.md.
 
 from __future__ import annotations
 
-from nodes import ids
 from nodes.core.host import GATEWAY, Host
 from nodes.core.txn import steps
 from nodes.core.txn.messages import Deciding, InDoubt
 from nodes.core.txn.shard_state import ShardState
+from txstore.protocol import ids
 
 FIRST_QUESTION_TICKS = 10
 UNANSWERED_TICKS = 6  # after this long without an answer the participant asks the home, repeatedly

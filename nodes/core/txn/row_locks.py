@@ -22,14 +22,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes import ids
 from nodes.core.engine import Evaluation
 from nodes.core.locks import IS, IX, MODES, LockTable, Node, X
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.states import Active, LockNeed
-from nodes.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvailable
 from nodes.sql import keys
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, RowLocks, ShardRows
+from txstore.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvailable
+from txstore.protocol import ids
 
 NOT_AVAILABLE, HELP = "not_available", "try again when the other transaction has ended, or without NOWAIT"
 FLIGHT_TICKS = 10  # half a second

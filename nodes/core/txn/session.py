@@ -19,8 +19,8 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import steps
 from nodes.core.txn.attempt import SEND_AGAIN_TICKS, SHARD_MARGIN, Sender
 from nodes.core.txn.messages import ENDED, HOLD, NOT_LEADER, Deciding, Execute, Held, InDoubt, Outcome, Refused
-from nodes.errors import ErrorInfo
 from nodes.sql.schema import Fragment, ShardRows
+from txstore.errors import ErrorInfo
 
 OPEN, RUNNING, OVER = range(3)
 

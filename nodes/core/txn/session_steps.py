@@ -56,7 +56,7 @@ from nodes.core.txn.messages import (
     Refused,
 )
 from nodes.core.txn.states import CONFIRMING, HOLDING, LOCKING, Active, Kept
-from nodes.errors import ErrorInfo
+from txstore.errors import ErrorInfo
 
 if TYPE_CHECKING:
     from nodes.core.txn.participant import Participant

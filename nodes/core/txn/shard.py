@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nodes import ids
 from nodes.core.engine import Engine
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, Host
@@ -39,7 +38,8 @@ from nodes.core.txn.reader import Reader
 from nodes.core.txn.recovery import Doubts
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.snapshots import Snapshots
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
 
 
 class Leadership:

@@ -18,7 +18,6 @@ from contextlib import suppress
 
 import msgspec
 
-from nodes import ids
 from nodes.core.engine import Engine, Evaluation, Marks, Spilled, StoreBlocked
 from nodes.core.entry import Entry
 from nodes.core.membership import MARK, Configuration, decode_members
@@ -41,8 +40,9 @@ from nodes.core.txn.entries import (
 from nodes.core.txn.remembered import RememberedIds
 from nodes.core.txn.unwritten import Unwritten
 from nodes.core.txn.watches import Watches
-from nodes.errors import ReplicaStopped
 from nodes.sql.schema import Fragment, Image, as_change
+from txstore.errors import ReplicaStopped
+from txstore.protocol import ids
 
 FLUSH_TICKS = 20
 FLUSH_ENTRIES = 1_000

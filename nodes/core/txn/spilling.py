@@ -25,8 +25,8 @@ from nodes.core.txn import evaluated
 from nodes.core.txn.entries import Spill, Unspill, encode
 from nodes.core.txn.shard_state import ShardState
 from nodes.core.txn.states import HOLDING, SPILLING, Active, Kept, LockNeed
-from nodes.errors import ErrorInfo, not_upgraded
 from nodes.sql.schema import Image
+from txstore.errors import ErrorInfo, not_upgraded
 
 KEPT_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
 SPILL_ROWS = 250  # limits one entry

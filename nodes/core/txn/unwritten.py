@@ -15,7 +15,7 @@ from nodes.core.membership import Configuration
 from nodes.core.txn.entries import Spill, Unspill
 from nodes.sql.schema import Ddl, Fragment, Image
 
-MOST_IMAGES = 1_000
+MAX_IMAGES = 1_000
 
 
 class Unwritten:
@@ -50,13 +50,13 @@ class Unwritten:
     def spill(self, entry: Spill | Unspill, tables: Iterable[int]) -> None:
         """Adds an entry that changes one of these tables. It fills the buffer, because many more will follow."""
         self._changes.append(entry)
-        self._images += MOST_IMAGES
+        self._images += MAX_IMAGES
         self.rows.update([(table, b"") for table in tables])
 
     @property
     def is_full(self) -> bool:
         """Returns whether writing even more rows at once would block the event loop too long."""
-        return self._images >= MOST_IMAGES
+        return self._images >= MAX_IMAGES
 
     def concerns(self, fragments: Sequence[Fragment]) -> bool:
         """Returns whether the fragments might read an unwritten change. Snapshots also read the marks."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from nodes.core.txn.messages import Watch
 
 KEPT_TICKS = 40  # a gateway repeats its message well within this time
-MOST_TABLES = 10_000
+MAX_TABLES = 10_000
 
 
 class Watches:
@@ -40,5 +40,5 @@ class Watches:
             self._waiting[table] = {key: last for key, last in watches.items() if last > now}
             if not self._waiting[table]:
                 del self._waiting[table]
-        if len(self._changed_at) > MOST_TABLES:
+        if len(self._changed_at) > MAX_TABLES:
             self._unknown_at, self._changed_at = max(self._unknown_at, *self._changed_at.values()), {}

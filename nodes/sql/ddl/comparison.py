@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.errors import BadRequest, NotSupported
 from nodes.sql import sequences, types
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl import described as make
@@ -29,14 +28,15 @@ from nodes.sql.schema import (
     TableDef,
 )
 from nodes.sql.sequences import State
+from txstore.errors import BadRequest, NotSupported
 
 Objects = dict[str, Described]  # by their ids in the mirror
 
 _NAMES_OBJECTS = re.compile(r"'::reg(class|type|namespace)\[\]")  # PostgreSQL does not record what such a value needs
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 
-MOST_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
-MOST_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
+MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
+MAX_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
 
 _TRUNCATE = re.compile(r"\s*truncate\b", re.I)
 
@@ -205,8 +205,8 @@ class Comparison:
     def _sequence(self, described: Described, old: TableDef | None) -> TableDef:
         """It continues with the row of `old`."""
         start, increment, least, most, cache = described.counter
-        if abs(increment) > MOST_INCREMENT or cache > MOST_CACHED:
-            raise NotSupported(f"a sequence with an INCREMENT over {MOST_INCREMENT} or a CACHE over {MOST_CACHED}")
+        if abs(increment) > MAX_INCREMENT or cache > MAX_CACHED:
+            raise NotSupported(f"a sequence with an INCREMENT over {MAX_INCREMENT} or a CACHE over {MAX_CACHED}")
         if old and sequences.keeps_only_next(old) and increment != sequences.counter_of(old).increment:
             raise NotSupported("a new INCREMENT for a sequence from version 0.3.0: add RESTART WITH its next value")
         new = State(start if described.restart is None else described.restart, False)

@@ -1,4 +1,4 @@
-"""Turns the mirror's description of an object (nodes/mirror/setup.sql) into an entry of the catalog.
+"""Turns the mirror's description of an object (nodes/postgres/setup.sql) into an entry of the catalog.
 
 The entries that are made here have no id and no version yet.
 """
@@ -11,15 +11,15 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from nodes.errors import BadRequest, NotSupported
-from nodes.requests import TimeSettings
 from nodes.sql import keys, schema, tree, types
-from nodes.sql.fast.expressions import NOTHING, Names, Scope, Typed, Untranslatable, conjuncts
 from nodes.sql.gather import indexes
+from nodes.sql.pushdown.expressions import NOTHING, Names, Scope, Typed, Untranslatable, conjuncts
 from nodes.sql.schema import BIGINT, BYTEA, IMMEDIATE, TEXT, CheckDef, ColumnDef, ForeignKey, Index, IndexKey, TableDef
 from nodes.sql.values import references
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.requests import TimeSettings
 
-MOST_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
+MAX_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
 COUNTER_COLUMNS = (ColumnDef("one", BIGINT, True), ColumnDef("next", BIGINT, True))
 """Entries without rows have these columns, and never use them. A sequence of version 0.3.0 has one such row."""
 
@@ -155,8 +155,8 @@ def table(described: Described, key: list[int], earlier: Shape | None, names: Ty
         )
         places[each.number] = len(columns) if earlier is None or old is None else earlier.places[each.number]
         columns[places[each.number] : places[each.number] + 1] = [_column(each, old, columns, names)]
-    if len(columns) > MOST_COLUMNS:
-        raise BadRequest(f"tables can have at most {MOST_COLUMNS} columns", sqlstate="54011")
+    if len(columns) > MAX_COLUMNS:
+        raise BadRequest(f"tables can have at most {MAX_COLUMNS} columns", sqlstate="54011")
     primary_key = tuple([places[number] for number in key]) or (0,)
     validated = [each.sql for each in described.checks if each.is_validated]
     parts = ", ".join([*(each.sql for each in described.columns), *validated])

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from nodes.errors import NotSupported, TooLarge
 from nodes.sql.binding import placeholders
 from nodes.sql.catalog import Entries
 from nodes.sql.schema import CATALOG_TABLE, SYSTEM_TABLE, TABLE, Change, Fragment, Lock, TableDef
+from txstore.errors import NotSupported, TooLarge
 
 MAX_DEFINITION_BYTES = 256 << 10
 """Every node keeps all entries in memory, and SQLite rereads a shard's whole schema after each change."""

@@ -15,18 +15,18 @@ import re
 
 import msgspec
 
-from nodes.errors import NotSupported
 from nodes.sql import types
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl.comparison import Comparison
 from nodes.sql.ddl.described import Column
 from nodes.sql.ddl.older import may_be_unreadable
-from nodes.sql.fast.statements import may_exceed_page
 from nodes.sql.gather.constraints import NEW_KEY, Check
 from nodes.sql.gather.planner import lean
 from nodes.sql.gather.reads import Asker
 from nodes.sql.plan import Stored
+from nodes.sql.pushdown.statements import may_exceed_page
 from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKey, TableDef
+from txstore.errors import NotSupported
 
 _USING = re.compile(r"\busing\b", re.I)
 _CHANGES_DEFAULT = re.compile(r"\b(set|drop)\s+default\b", re.I)

@@ -12,8 +12,6 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
-from nodes.errors import BadRequest
-from nodes.requests import DEFAULT_TIMES, TimeSettings
 from nodes.sql.catalog import Entries
 from nodes.sql.ddl.comparison import Comparison, Trial
 from nodes.sql.ddl.described import TypeNames
@@ -23,6 +21,8 @@ from nodes.sql.gather.planner import lean
 from nodes.sql.schema import SEQUENCE, SYSTEM_TABLE, Origin, TableDef
 from nodes.sql.sequences import State, counter_of
 from nodes.sql.text import has_not_valid
+from txstore.errors import BadRequest
+from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
 
 
 class Request(msgspec.Struct, array_like=True):

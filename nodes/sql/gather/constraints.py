@@ -12,8 +12,6 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.errors import ConstraintViolation
-from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.gather import indexes, reads, rows
 from nodes.sql.gather.reads import Asker, Reading, Tuples, Wanted
@@ -21,6 +19,8 @@ from nodes.sql.gather.rows import Packed, Row
 from nodes.sql.plan import Stored
 from nodes.sql.schema import ForeignKey, Index, TableDef
 from nodes.sql.values import references
+from txstore.errors import ConstraintViolation
+from txstore.protocol.requests import Value
 
 KEYS_AT_ONCE = 1_000
 MERGED_BYTES, MERGED_AMONG = 1_000, 200  # these keep `merged` short enough for the event loop

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodes.requests import Value
 from nodes.sql import keys, types
 from nodes.sql.gather.rows import Row
 from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, Index, TableDef
+from txstore.protocol.requests import Value
 
 VALUE, NULL = b"\1", b"\2"  # the first byte of a key
 

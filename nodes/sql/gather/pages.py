@@ -14,8 +14,6 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from nodes.errors import BadRequest, NotFound, NotSupported
-from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.gather import rows
 from nodes.sql.gather.rows import Packed
@@ -23,6 +21,8 @@ from nodes.sql.gather.steps import sort_key
 from nodes.sql.plan import Gathered, Order
 from nodes.sql.schema import BOOLEAN, BYTEA, CATALOG_TABLE, ColumnDef, TableDef
 from nodes.sql.values import doubles
+from txstore.errors import BadRequest, NotFound, NotSupported
+from txstore.protocol.requests import Value
 
 
 class Cursor(msgspec.Struct, array_like=True):

@@ -6,15 +6,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from nodes.errors import BadRequest, NotSupported
 from nodes.sql import tree
 from nodes.sql.catalog import Entries, closure
-from nodes.sql.fast.expressions import Names
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.scans import Scans
 from nodes.sql.plan import Gathered, Reference, Scan, Stored
+from nodes.sql.pushdown.expressions import Names
 from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
 from nodes.sql.tree import Node
+from txstore.errors import BadRequest, NotSupported
 
 UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
 _SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence

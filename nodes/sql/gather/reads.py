@@ -15,18 +15,18 @@ from math import prod
 
 import msgspec
 
-from nodes.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
-from nodes.requests import Value
 from nodes.sql.binding import MAX_KEYS, Keys, placeholders, snapshot_of
-from nodes.sql.fast.expressions import joined, last_parameter
 from nodes.sql.gather import indexes, rows
 from nodes.sql.patience import check_copies
 from nodes.sql.plan import Order, Stored
+from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import CATALOG_TABLE, NUMERIC, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks, TableDef
+from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
+from txstore.protocol.requests import Value
 
-MOST_VALUES = 10_000  # a fragment has this many values each for keys, for other equalities and for its conjuncts
+MAX_VALUES = 10_000  # a fragment has this many values each for keys, for other equalities and for its conjuncts
 MOST_KEYS = 50_000  # more keys are slower than a scan
-MOST_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
+MAX_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
 FEW_KEYS = 100  # the event loop of a shard tries to read this many itself
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
@@ -120,7 +120,7 @@ def find(asker: Asker, stored: Stored, wanted: Wanted) -> Reading:
     if not all(tuples for _, tuples in wanted.equal):
         return Reading(asker, table, {}, "nothing can match")
     keys = wanted.keys([table.columns[at].sql for at in table.primary_key])
-    if wanted.after is not None and len(keys) * len(keys[0]) > MOST_VALUES:
+    if wanted.after is not None and len(keys) * len(keys[0]) > MAX_VALUES:
         keys = [()]  # a page is one fragment on each shard
     parts, how = read(asker, table, keys, wanted), "by key" if keys[0] else "scan"
     order = list(wanted.order) if wanted.last is None else []  # a page keeps more than the first `limit` rows
@@ -174,10 +174,10 @@ def _entries(index: TableDef, table: TableDef, wanted: Wanted) -> tuple[Tuples, 
     is_ordered = rest[: len(wanted.order)] == [each.column for each in wanted.order] and all(
         each.is_descending == each.nulls_first or table.columns[each.column].not_null for each in wanted.order
     )
-    if wanted.limit and is_ordered and wanted.after is None and wanted.last is None and wanted.limit <= MOST_ENTRIES:
+    if wanted.limit and is_ordered and wanted.after is None and wanted.last is None and wanted.limit <= MAX_ENTRIES:
         order = [Order(depth + at, each.is_descending, each.is_descending) for at, each in enumerate(wanted.order)]
         return entries, Wanted([], conjuncts, params, order=order, limit=wanted.limit)
-    return entries, Wanted([], conjuncts, params, limit=MOST_ENTRIES + 1)
+    return entries, Wanted([], conjuncts, params, limit=MAX_ENTRIES + 1)
 
 
 def read(asker: Asker, table: TableDef, keys: Tuples, wanted: Wanted) -> Parts:
@@ -192,7 +192,7 @@ def read(asker: Asker, table: TableDef, keys: Tuples, wanted: Wanted) -> Parts:
             by_shard.setdefault(shard, []).append(key)
     parts: Parts = {}
     for shard, own in by_shard.items():
-        name, locks, step = f"s{shard}", _locks(asker, table, locator, own), MOST_VALUES // max(depth, 1)
+        name, locks, step = f"s{shard}", _locks(asker, table, locator, own), MAX_VALUES // max(depth, 1)
         if wanted.after is None or name in wanted.after:
             after = wanted.after[name] if wanted.after else []
             chunks = [own[at : at + step] for at in range(0, len(own), step)]
@@ -251,13 +251,13 @@ def _fragment(
 def _condition(table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value]) -> tuple[str, list[Value]]:
     """Returns a WHERE clause and its parameters. It leaves out conditions that would need too many."""
     names = [table.columns[at].sql for at in table.primary_key]
-    conjuncts = [each for each in wanted.conjuncts if last_parameter(each) <= MOST_VALUES]
+    conjuncts = [each for each in wanted.conjuncts if last_parameter(each) <= MAX_VALUES]
     keyed = names[: len(keys[0])]
     others = [(own, tuples) for own, tuples in wanted.equal if not set(own) <= set(keyed)]
-    others = [(own, tuples) for own, tuples in others if last_parameter(",".join(own)) <= MOST_VALUES]
+    others = [(own, tuples) for own, tuples in others if last_parameter(",".join(own)) <= MAX_VALUES]
     params = _used_values(" ".join([*conjuncts, *(each for own, _ in others for each in own)]), wanted.params)
     for compared, tuples in [(keyed, keys), *others]:
-        if compared and len(params) + len(compared) * len(tuples) <= 3 * MOST_VALUES:
+        if compared and len(params) + len(compared) * len(tuples) <= 3 * MAX_VALUES:
             conjuncts.append(one_of(compared, len(tuples), len(params)))
             params += [value for values in tuples for value in values]
     if after:

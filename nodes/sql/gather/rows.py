@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from nodes.requests import Value
 from nodes.sql import sizes, types
 from nodes.sql.schema import BYTEA, ColumnDef, TableDef
 from nodes.sql.values import doubles
+from txstore.protocol.requests import Value
 
 Row = list[Value]
 Packed = list[bytes]

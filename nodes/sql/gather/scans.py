@@ -16,13 +16,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from nodes.errors import NotSupported
 from nodes.sql import tree, types
-from nodes.sql.fast.expressions import BYTEWISE, NOTHING, Names, Scope, Typed, Untranslatable, conjuncts, texts
-from nodes.sql.fast.select import FOR_UPDATE, WAITS
 from nodes.sql.plan import Equal, First, Order, Range, Scan, Stream
+from nodes.sql.pushdown.expressions import BYTEWISE, NOTHING, Names, Scope, Typed, Untranslatable, conjuncts, texts
+from nodes.sql.pushdown.select import FOR_UPDATE, WAITS
 from nodes.sql.schema import SKIP_LOCKED, TableDef
 from nodes.sql.tree import Node
+from txstore.errors import NotSupported
 
 OUTER, INNER = "-2", "-1"  # a plan's variables refer to its two inputs by these numbers
 SIDES = {OUTER: "lefttree", INNER: "righttree"}

@@ -11,7 +11,6 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.binding import MAX_KEYS
 from nodes.sql.gather import indexes, reads, rows
@@ -20,6 +19,7 @@ from nodes.sql.gather.rows import Packed, Row
 from nodes.sql.plan import Equal, Order, Scan, Stored, Texts
 from nodes.sql.schema import TableDef
 from nodes.sql.values.functions import evaluate
+from txstore.protocol.requests import Value
 
 VALUE_BYTES = 20  # the size that a value counts as
 

@@ -11,8 +11,8 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from nodes.errors import BadRequest
 from nodes.sql.values.semantics import SqlError
+from txstore.errors import BadRequest
 
 _HEX_PAIRS = re.compile(r"(?:[0-9a-fA-F]{256}|[0-9a-fA-F]{2}|[ \t\n\r])*+")  # long runs are faster
 _ESCAPES = re.compile(rb"\\(\\|[0-3][0-7]{2})?")

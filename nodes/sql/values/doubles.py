@@ -19,8 +19,8 @@ from decimal import ROUND_HALF_EVEN, ROUND_UP, Context, Decimal
 from fractions import Fraction
 from typing import Any
 
-from nodes.errors import NotSupported
 from nodes.sql.values.semantics import BIGINT_MAX, BIGINT_MIN, INT_MAX, INT_MIN, SPACES, SqlError
+from txstore.errors import NotSupported
 
 Double = float | str  # the only string is NAN
 

@@ -36,7 +36,7 @@ def register(connection: apsw.Connection, patience: Patience, is_trusting: Calla
     """Registers all functions. Except for the QUICK ones, each checks the time budget `patience` before it runs.
 
     TRUSTED returns `is_trusting()`, which is true while rows are written that have already been checked. A CHECK
-    constraint that may be slow tests TRUSTED first (nodes/storage/sqlite_layout.py).
+    constraint that may be slow tests TRUSTED first (nodes/storage/sqlite/layout.py).
     """
     for name, (arguments, function) in SCALARS.items():
         called = function if name in QUICK else _patient(function, patience)

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from nodes import zones
-from nodes.errors import NotSupported
 from nodes.sql.values.semantics import SPACES, SqlError
+from txstore.errors import NotSupported
+from txstore.protocol import zones
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)

@@ -15,9 +15,9 @@ from decimal import MAX_PREC, ROUND_HALF_UP, Context, Decimal
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from nodes.errors import NotSupported
 from nodes.sql.values.doubles import Double
 from nodes.sql.values.semantics import BIGINT_MAX, BIGINT_MIN, INT_MAX, INT_MIN, SPACES, SqlError
+from txstore.errors import NotSupported
 
 COLLATION = "pg_numeric"
 MAX_LENGTH = 1_000  # characters of a constant

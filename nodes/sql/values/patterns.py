@@ -13,11 +13,11 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from nodes.errors import NotSupported, TooLarge
 from nodes.sql.values.semantics import SqlError
+from txstore.errors import NotSupported, TooLarge
 
 MAX_PATTERN = 100_000  # characters
-_MOST_STEPS = 50_000_000  # characters compared in failed matches, per text; measured: 0.1 s
+_MAX_STEPS = 50_000_000  # characters compared in failed matches, per text; measured: 0.1 s
 _STEPS_OF_A_PIECE = 100  # the fixed cost of comparing one piece, in characters
 _KEPT_LENGTH = 1_000  # longer patterns are not cached, because 512 of them would use too much memory
 
@@ -47,7 +47,7 @@ class Run(NamedTuple):
             if at < 0 or self.matches_at(text, at):
                 return at, steps
             steps += self.length + len(self.pieces) * _STEPS_OF_A_PIECE
-            if steps > _MOST_STEPS:
+            if steps > _MAX_STEPS:
                 raise TooLarge("LIKE with _ between characters that a long text repeats")
             at += 1
 

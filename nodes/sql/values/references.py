@@ -11,10 +11,10 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any
 
-from nodes.requests import Value
 from nodes.sql import types
 from nodes.sql.schema import BIGINT, DATE, DOUBLE, NUMERIC, TEXT, TIMESTAMP, literal
 from nodes.sql.values import arrays, moments, numerics
+from txstore.protocol.requests import Value
 
 CHARACTER = "CHARACTER"
 

@@ -1,6 +1,6 @@
 """Implements PostgreSQL's behaviour where SQLite's differs. The functions are pure, and a NULL argument gives NULL.
 
-`nodes.sql.fast.operators` emits calls of them, and `functions.py` registers them with each connection. They raise
+`nodes.sql.pushdown.operators` emits calls of them, and `functions.py` registers them with each connection. They raise
 `SqlError` with PostgreSQL's sqlstate. `doubles`, `numerics`, `moments`, `binaries` and `patterns` (LIKE) have more.
 
 *Invariant*: no function returns a value that PostgreSQL would not return.
@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from nodes.errors import BadRequest
+from txstore.errors import BadRequest
 
 INT_MIN, INT_MAX = -(1 << 31), (1 << 31) - 1
 BIGINT_MIN, BIGINT_MAX = -(1 << 63), (1 << 63) - 1

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from nodes.core.entry import Entry
 from nodes.core.raft.log import RaftLog
 from nodes.core.raft.messages import LogSuffix
-from nodes.errors import Corrupt
+from txstore.errors import Corrupt
 
 rising_epochs = st.lists(st.integers(1, 6), max_size=12).map(sorted)
 quick = settings(max_examples=100, deadline=None)

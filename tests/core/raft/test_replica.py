@@ -13,8 +13,8 @@ from nodes.core.raft import messages
 from nodes.core.raft.messages import Append, HardState, LogSuffix, Message, Record
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import NotLeader, Point, Timing
-from nodes.errors import Corrupt
 from tests.core.raft.cluster import Cluster
+from txstore.errors import Corrupt
 
 
 def led_by_n1(size: int = 3, timing: Timing | None = None) -> Cluster:

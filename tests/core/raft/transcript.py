@@ -32,8 +32,8 @@ from nodes.core.raft import messages
 from nodes.core.raft.messages import Heartbeat, HeartbeatReply
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import NotLeader
-from nodes.ids import node_name
 from tests.core.raft.cluster import Cluster, Node
+from txstore.protocol.ids import node_name
 
 
 def play(script: str) -> str:

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from nodes.core.locks import JOIN, MODES, Node
 from nodes.core.txn.evaluated import bounded, image_locks
-from nodes.errors import StoreError
 from nodes.sql.schema import Fragment, Image
 from tests.core.txn.sql_shard import SqlShard
 from tests.sim.schemas import Author, Table, draw_table
 from tests.storage.bank import apply
+from txstore.errors import StoreError
 
 Held = dict[Node, int]
 

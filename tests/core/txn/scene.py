@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from nodes import ids
 from nodes.constants import Constants
 from nodes.core.entry import Entry
 from nodes.core.txn.coordinator import Coordinator
@@ -13,12 +12,13 @@ from nodes.core.txn.entries import decode_coordinator_entry, decode_shard_entry
 from nodes.core.txn.messages import COMMIT, HOLD, PREPARE, Execute
 from nodes.core.txn.shard import Shard
 from nodes.core.work import Then, Work
-from nodes.errors import ErrorInfo, StoreError
 from nodes.sql import keys
 from nodes.sql.schema import Fragment, Lock
-from nodes.storage.sqlite import SqliteEngine
-from nodes.storage.sqlite_decisions import SqliteDecisions
+from nodes.storage.sqlite.decisions import SqliteDecisions
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import ROWS_AT, opened, stopped_clock
+from txstore.errors import ErrorInfo, StoreError
+from txstore.protocol import ids
 
 CLUSTER = b"cluster"
 GATEWAY_NODE = 7

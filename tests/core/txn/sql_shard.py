@@ -11,7 +11,7 @@ from nodes.sql.binding import Binder
 from nodes.sql.plan import Plan
 from nodes.sql.schema import TABLE, Fragment
 from nodes.sql.text import DDL
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
 from tests.core.txn.scene import ShardReplica, execute
 from tests.storage.bank import commits, stopped_clock
 from tests.support.mirror import Schema

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from nodes import ids
 from nodes.core.txn import ages
 from nodes.core.txn.messages import WOUNDED, Dated, Execute, Refused, Voted, Wound
 from tests.core.txn.fake_gateway import Gateway
 from tests.core.txn.scene import ShardReplica, execute, new_id, row, update
+from txstore.protocol import ids
 
 FIRST, SECOND, THIRD = new_id(1), new_id(2), new_id(3)
 LATER = 1 << 40

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 
-from nodes import ids
 from nodes.core.txn import steps
 from nodes.core.txn.decisions import FLUSH_TICKS
 from nodes.core.txn.entries import DecideTxn, DoneTxns, FenceKey, ForgetDecisions, encode
@@ -23,8 +22,9 @@ from nodes.core.txn.messages import (
     KeyRecord,
     Outcome,
 )
-from nodes.requests import ABORTED, EXPIRED, UNDECIDED
 from tests.core.txn.scene import GATEWAY_NODE, CoordinatorReplica, new_id
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, EXPIRED, UNDECIDED
 
 TXN, OTHER, THIRD = new_id(1), new_id(2), new_id(3)  # all are dated 5
 KEY, DIGEST, RESULT = b"k" * 16, b"d" * 16, b"rows"

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.oracle import TimestampReply, TimestampRequest, at_ms
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.coordinator import RESEND_TICKS
 from nodes.core.txn.entries import DecideTxn, DoneTxns, ForgetDecisions, Reserve, encode
 from nodes.core.txn.messages import Acknowledge, AskFate, Decide, Decided, FateKnown, InDoubt, NotHome, Outcome
-from nodes.requests import ABORTED, COMMITTED, UNDECIDED
 from tests.core.txn.scene import GATEWAY_NODE, CoordinatorReplica, new_id
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, UNDECIDED
 
 TXN, OTHER = new_id(1), new_id(2)
 DECIDE = Decide(TXN, GATEWAY_NODE, ["s1", "s2"])

@@ -5,13 +5,13 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes import ids
 from nodes.core.entry import Entry
 from nodes.core.membership import Configuration, Members, encode_members
 from nodes.core.txn.decisions import FLUSH_TICKS, CoordinatorState
 from nodes.core.txn.entries import DecideTxn, DoneTxns, FenceKey, ForgetDecisions, Reserve, encode
 from nodes.core.txn.messages import KeyBinding, KeyRecord
-from nodes.storage.sqlite_decisions import SqliteDecisions
+from nodes.storage.sqlite.decisions import SqliteDecisions
+from txstore.protocol import ids
 
 TIMES = range(1, 12)
 TXNS = [ids.mint(time, 1, 1, counter, "c1", b"cluster") for time in TIMES for counter in range(2)]

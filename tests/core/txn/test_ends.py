@@ -7,10 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from nodes.core.txn.messages import Acknowledge, AskCatalog, AskClosed, Outcome, SnapshotRead
-from nodes.errors import Unavailable
 from nodes.sql.schema import NOWAIT
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, step_of, update
 from tests.core.txn.shard_cases import point
+from txstore.errors import Unavailable
 
 FIRST, SECOND, THIRD = new_id(1), new_id(2), new_id(3)
 COMMITTED = {txn: Outcome(txn, True, 1_000 + at, "c2") for at, txn in enumerate((FIRST, SECOND, THIRD))}

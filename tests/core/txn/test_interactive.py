@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import MoveMarks, encode
@@ -29,6 +28,7 @@ from nodes.core.txn.messages import (
 from nodes.core.txn.session_steps import ASK_TICKS, MARGIN_TICKS, SILENT_TICKS
 from nodes.sql.schema import Fragment
 from tests.core.txn.scene import GATEWAY_NODE, TERM, ShardReplica, execute, new_id, row, select, step_of, update
+from txstore.protocol import ids
 
 TXN, OLDER, YOUNGER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
 step = partial(step_of, TXN)

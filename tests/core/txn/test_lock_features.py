@@ -14,8 +14,6 @@ from dataclasses import dataclass
 import pytest
 
 from nodes.core.txn.messages import SnapshotRead, SnapshotRows
-from nodes.errors import NotSupported
-from nodes.requests import Statement
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import Insert, Search
@@ -26,6 +24,8 @@ from tests.core.txn.sql_shard import LINES, SqlShard
 from tests.sim.operations import EXTRAS, SCHEMA, Mix, statement
 from tests.sim.schemas import Author, draw_table
 from tests.support.mirror import Schema
+from txstore.errors import NotSupported
+from txstore.protocol.requests import Statement
 
 FIRST, SECOND = new_id(5), new_id(9)
 

@@ -19,9 +19,9 @@ from nodes.core.txn.messages import (
     Finished,
     Refused,
 )
-from nodes.errors import ReplicaStopped, Unavailable
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
+from txstore.errors import ReplicaStopped, Unavailable
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
 
 OLD, TXN, YOUNG = (new_id(counter, "s1") for counter in (1, 2, 3))
 

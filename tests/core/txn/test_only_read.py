@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import steps
 from nodes.core.txn.attempt import SEND_AGAIN_TICKS, Aborted, Attempt, Committed, Last, Unsent
@@ -38,6 +37,7 @@ from tests.core.txn.scene import (
     step_of,
     update,
 )
+from txstore.protocol import ids
 
 TXN, OLDER, OTHER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
 step = partial(step_of, TXN)

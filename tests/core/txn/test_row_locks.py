@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.messages import HOLD, PREPARE, Execute, Finished, Held, Outcome, Refused, Voted, Wound
 from nodes.core.txn.row_locks import FLIGHT_TICKS, SPARE_ROWS
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
 from tests.core.txn.shard_cases import point
+from txstore.protocol import ids
 
 FIRST, SECOND, THIRD = new_id(1, "c1"), new_id(2, "c1"), new_id(3, "c1")
 ACCOUNTS = SPARE_ROWS * 2

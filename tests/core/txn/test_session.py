@@ -9,9 +9,9 @@ import pytest
 from nodes.core.txn.attempt import SEND_AGAIN_TICKS
 from nodes.core.txn.messages import ENDED, HOLD, NOT_LEADER, WOUNDED, Deciding, Execute, Held, InDoubt, Outcome, Refused
 from nodes.core.txn.session import OPEN, OVER, RUNNING, Rows, Session
-from nodes.errors import ErrorInfo
 from nodes.sql.schema import ShardRows
 from tests.core.txn.scene import FakeSender, new_id, update
+from txstore.errors import ErrorInfo
 
 TXN = new_id(2, "c1")
 DEADLINE = 100

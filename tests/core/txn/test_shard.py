@@ -24,10 +24,10 @@ from nodes.core.txn.messages import (
     Wound,
 )
 from nodes.core.txn.recovery import FIRST_QUESTION_TICKS
-from nodes.errors import ReplicaStopped
-from nodes.ids import age_of
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, execute, new_id, row, select, update
 from tests.core.txn.shard_cases import ABORTED, COMMITTED, OLD, TXN, YOUNG, prepared
+from txstore.errors import ReplicaStopped
+from txstore.protocol.ids import age_of
 
 WOUND = Wound(TXN, "s1", OLD, 2, row(1), age_of(OLD) + OLD)
 

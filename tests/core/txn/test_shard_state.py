@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes import ids
 from nodes.core.entry import Entry
 from nodes.core.txn.entries import EndTxn, PrepareTxn, encode
 from nodes.core.txn.shard_state import ShardState
-from nodes.errors import ReplicaStopped
-from nodes.storage.sqlite import SqliteEngine
+from nodes.storage.sqlite.engine import SqliteEngine
+from txstore.errors import ReplicaStopped
+from txstore.protocol import ids
 
 TXNS = [ids.mint(1_000 + number, 1, 1, number, "c1", b"cluster") for number in range(4)]
 

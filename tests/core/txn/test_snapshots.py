@@ -16,8 +16,8 @@ from nodes.core.txn.messages import (
     SnapshotRefused,
     SnapshotRows,
 )
-from nodes.helpers.tasks import decode_rows
 from nodes.sql.schema import AddColumns, ColumnDef, Fragment, Lock
+from nodes.workers.tasks import decode_rows
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from tests.storage.bank import ACCOUNTS
 

@@ -10,10 +10,10 @@ from nodes.core.locks import X
 from nodes.core.txn import evaluated, spilling
 from nodes.core.txn.entries import EndTxn, MoveMarks, PrepareTxn, Spill, Unspill, encode
 from nodes.core.txn.messages import CONFIRM, ENDED, PREPARE, TIMED_OUT, WOUNDED, Held, Outcome, Refused, Voted
-from nodes.errors import ReplicaStopped, Unavailable
 from nodes.sql.schema import Fragment, Image, Lock
 from tests.core.txn.scene import ShardReplica, execute, new_id, select, step_of, update
 from tests.storage.bank import history, rows_at, rows_now
+from txstore.errors import ReplicaStopped, Unavailable
 
 TXN, OLDER, YOUNGER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
 BEFORE = [[1, 100, None], [2, 200, None]]

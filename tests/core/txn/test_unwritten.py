@@ -15,14 +15,14 @@ from nodes.core.txn import shard_state
 from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, MoveMarks, PrepareTxn, encode
 from nodes.core.txn.messages import SnapshotRead, SnapshotRefused, SnapshotRows
 from nodes.core.txn.shard_state import FLUSH_TICKS, ShardState
-from nodes.core.txn.unwritten import MOST_IMAGES
-from nodes.errors import ErrorInfo, ReplicaStopped
-from nodes.helpers.tasks import decode_rows
+from nodes.core.txn.unwritten import MAX_IMAGES
 from nodes.sql.schema import Image
+from nodes.workers.tasks import decode_rows
 from tests.core.txn.random_tables import Drawn
 from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, new_id, select
 from tests.core.txn.sql_shard import SqlShard
 from tests.storage.bank import apply
+from txstore.errors import ErrorInfo, ReplicaStopped
 
 TRANSFER = [Image(2, [1], 10, [1, 70, None])]
 
@@ -120,7 +120,7 @@ def test_the_store_is_written_early_when_the_buffer_is_full(
 def test_many_rows_are_written_at_once() -> None:
     """The byte limit does not catch these rows, because their entry was counted before the last flush."""
     replica = ShardReplica()
-    images = [Image(2, None, 0, [100 + row, 0, None]) for row in range(MOST_IMAGES)]
+    images = [Image(2, None, 0, [100 + row, 0, None]) for row in range(MAX_IMAGES)]
     replica.append(encode(PrepareTxn(new_id(9), b"age", 1, images, [], [], 0)))
     replica.machine.flush()
     replica.append(encode(EndTxn(new_id(9), True, 50)))

@@ -14,14 +14,14 @@ from uuid import uuid4
 import pytest
 from playwright.sync_api import Browser, expect
 
-from nodes.client import Cluster
-from nodes.errors import ConstraintViolation
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster, served
 from tests.support.load import Load, open_bank, transfer
 from tests.support.tiers import long
 from tests.support.web import WebServer
 from txstore.atomic import decisions
+from txstore.client import Cluster
+from txstore.errors import ConstraintViolation
 
 # Samples the page ten times a second for `ms`, and counts how often it says that the cluster is silent.
 SEEN_SILENT = """async ms => {

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from nodes.client import Cluster
-from nodes.errors import OutcomeUnknown, StoreError
 from nodes.replicas.router import place
-from nodes.requests import ABORTED, COMMITTED, IN_DOUBT, Transaction
 from nodes.sql.keys import shard_of_slot, shard_slot
 from tests.support import browser as browsers
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster, served
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.errors import OutcomeUnknown, StoreError
+from txstore.protocol.requests import ABORTED, COMMITTED, IN_DOUBT, Transaction
 
 pytestmark = pytest.mark.long
 

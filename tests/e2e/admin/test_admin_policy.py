@@ -13,14 +13,14 @@ from tests.support.cluster import LocalCluster
 from tests.support.load import open_bank, transfer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.pages.docs import SHOWN, files
+from txstore.server.pages.docs import SHOWN, files
 
 # Creates one row for each list that only Celery or an operator fills.
 ROWS = """
 from django.utils import timezone
 from django_celery_beat.models import ClockedSchedule, CrontabSchedule
 from monitoring.models import CheckResult, Flip, SelfCheck, Standing
-from txstore.models import Operation
+from txstore.server.models import Operation
 now = timezone.now()
 CheckResult.objects.create(check_name="canary", at=now, took_ms=1, state="ok", words="fine", run="1")
 Standing.objects.create(check_name="canary", subject="cluster", state="ok", since=now, words="fine", recent="ok")

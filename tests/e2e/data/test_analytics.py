@@ -14,12 +14,12 @@ from uuid import uuid4
 import pyarrow.parquet as pq
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, LockLost
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.errors import BadRequest, LockLost
 from txstore.mapreduce import table, work
 
 NUMBERS = range(200)
@@ -123,7 +123,7 @@ def test_a_task_that_arrives_again_or_after_its_job_does_nothing(client: Cluster
 
 
 def test_a_worker_that_has_lost_its_task_stores_nothing_and_attempts_are_limited(client: Cluster, job: str) -> None:
-    for _ in range(work.MOST_ATTEMPTS):
+    for _ in range(work.MAX_ATTEMPTS):
         with client.lock(table.lock_name(job, "s1"), ttl=60) as lock:
             (task := table.Task(client, job, "s1", lock)).begin()
         with pytest.raises(LockLost):

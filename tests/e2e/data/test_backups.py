@@ -17,16 +17,16 @@ from django.utils import timezone
 from monitoring.checks import collect
 from monitoring.checks.backups import BackupAge
 from monitoring.checks.base import Sight
-from nodes.client import Cluster
-from nodes.errors import ConstraintViolation
 from tests.support.cluster import ROOT, LocalCluster, served
 from tests.support.docs import examples
-from txstore import store
-from txstore.backups import archive, schema, tasks
-from txstore.backups.archive import BackupError, Rows
-from txstore.backups.jobs import Jobs
-from txstore.backups.restoring import restore
-from txstore.backups.saving import back_up
+from txstore.client import Cluster
+from txstore.errors import ConstraintViolation
+from txstore.server import store
+from txstore.server.backups import archive, schema, tasks
+from txstore.server.backups.archive import BackupError, Rows
+from txstore.server.backups.jobs import Jobs
+from txstore.server.backups.restoring import restore
+from txstore.server.backups.saving import back_up
 
 ACCOUNTS = 6_000  # more rows than one batch has
 SCHEMA = [

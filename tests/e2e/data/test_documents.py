@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster, Transaction, aio
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
-from txstore import store
-from txstore.config.home import Home
+from txstore.client import Cluster, Transaction, aio
+from txstore.server import store
+from txstore.server.config.home import Home
 
 
 @pytest.fixture
@@ -99,8 +99,8 @@ def test_mypy_can_check_a_users_program_against_the_client(tmp_path: Path) -> No
     """It must accept correct uses of both clients, and find the wrong ones."""
     program = tmp_path / "program.py"
     program.write_text(
-        "from nodes.client import Cluster, Rows, aio\n"
-        "from nodes.requests import Fate, Reply\n"
+        "from txstore.client import Cluster, Rows, aio\n"
+        "from txstore.protocol.requests import Fate, Reply\n"
         "def blocking(cluster: Cluster) -> tuple[Reply, Rows, Fate]:\n"
         "    return cluster.execute_many([('', [])]), cluster.query('', timeout=1.5), cluster.fate('t')\n"
         "async def awaited(cluster: aio.Cluster) -> tuple[Reply, Rows, Fate]:\n"

@@ -22,8 +22,6 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster, aio
-from nodes.errors import BadRequest, NotFound, SnapshotTooOld, StoreError
 from tests.support.cluster import HOST, ROOT, LocalCluster, served
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.feeds import Replay
@@ -31,8 +29,10 @@ from tests.support.processes import tied_to_us
 from tests.support.rest import Door
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home
+from txstore.client import Cluster, aio
+from txstore.errors import BadRequest, NotFound, SnapshotTooOld, StoreError
 from txstore.feeds import changed
+from txstore.server.config.home import Home
 
 ITEMS = "(id INT PRIMARY KEY, n BIGINT)"
 

@@ -19,17 +19,17 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from nodes.client import Cluster, aio
-from nodes.client.bulk.layout import FORMATS
-from nodes.errors import BadRequest, NotFound, StoreError
-from nodes.limits import MAX_MESSAGE_BYTES
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.logs import faults
 from tests.support.rest import Door, check_problem
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
-from txstore.api.endpoints.rows import TYPES
+from txstore.client import Cluster, aio
+from txstore.client.bulk.layout import FORMATS
+from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.server.api.endpoints.rows import TYPES
 
 VALUES = {
     "SMALLINT": ["-32768"],
@@ -137,7 +137,7 @@ def test_keys_stay_sequences_continue_and_generated_columns_are_computed(client:
 def test_parquet_has_typed_columns_unless_a_late_value_needs_text(
     client: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodes.client.bulk.layout.PAGE_ROWS", 100)
+    monkeypatch.setattr("txstore.client.bulk.layout.PAGE_ROWS", 100)
     name = table(client, "(id INT PRIMARY KEY, day DATE, until DATE, price NUMERIC(6, 2))")
     days = [*["2026-01-02"] * 249, "infinity"]
     client.load(name, [{"id": id, "day": days[0], "until": day} for id, day in enumerate(days)])

@@ -17,17 +17,17 @@ import psycopg
 import pytest
 from django.test import RequestFactory
 
-from nodes.client import Cluster, aio
-from nodes.errors import BadRequest, Forbidden, LockLost, LockNotAvailable, NotSupported
 from tests.e2e import leases
 from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.rest import Answer, Door
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore import store
-from txstore.config.home import Home
+from txstore.client import Cluster, aio
+from txstore.errors import BadRequest, Forbidden, LockLost, LockNotAvailable, NotSupported
 from txstore.locks import locked
+from txstore.server import store
+from txstore.server.config.home import Home
 from txstore.transactional import current, transactional
 
 ADD, COUNT = "UPDATE counters SET n = n + 1", "SELECT n FROM counters"
@@ -253,7 +253,7 @@ def test_only_instances_whose_checks_pass_are_listed(server: SqlServer) -> None:
         }
         for name, body in instances.items():
             assert ask(server, "PUT", f"services/shop/{name}", **body).body["is_healthy"] == ("check" not in body)
-        server.shell("from txstore.services.tasks import check_services; check_services()")
+        server.shell("from txstore.server.services.tasks import check_services; check_services()")
     eventually(lambda: healthy() == ["alive", "answers", "listens"])
     assert ask(server, "GET", "services").body["results"] == ["shop", "txstore"]
     assert ask(server, "PUT", "services/txstore/n9", address="here:1").status == 403

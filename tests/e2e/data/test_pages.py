@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes.client import Cluster, aio
-from nodes.client.pages import next_cursor
-from nodes.errors import BadRequest, NotFound, NotSupported, TooLarge
-from nodes.requests import Reply, Request, Result, Statement
 from tests.support.cluster import LocalCluster
 from tests.support.logs import faults
+from txstore.client import Cluster, aio
+from txstore.client.pages import next_cursor
+from txstore.errors import BadRequest, NotFound, NotSupported, TooLarge
+from txstore.protocol.requests import Reply, Request, Result, Statement
 
 TABLES = (
     "orders (id INT PRIMARY KEY, customer INT, total NUMERIC, weight FLOAT8, note TEXT, tag BYTEA, paid BOOLEAN)",

@@ -35,7 +35,7 @@ def seen(id: str) -> list[bool]:
     """Returns whether each database, and then the store, contains the move."""
     from django.db import connections
 
-    from txstore.client import cluster
+    from txstore.client.django_settings import cluster
 
     found = []
     for alias in DATABASES:
@@ -80,7 +80,7 @@ def all_take_part() -> None:
 def the_trace_shows_what_the_databases_did() -> None:
     from txstore.atomic import distributed_atomic
     from txstore.atomic.decisions import prefix
-    from txstore.client import cluster
+    from txstore.client.django_settings import cluster
     from txstore.transactional import current
 
     def decisions() -> set[tuple[object, ...]]:

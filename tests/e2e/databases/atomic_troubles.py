@@ -23,7 +23,7 @@ def a_transaction_in_on_commit_is_atomic_too() -> None:
     from django.db import IntegrityError, connections, transaction
 
     from txstore.atomic import distributed_atomic
-    from txstore.client import cluster
+    from txstore.client.django_settings import cluster
 
     for alias in BOTH:
         with connections[alias].cursor() as cursor:
@@ -138,7 +138,7 @@ def another_users_prepared_transaction_does_not_stop_recovery() -> None:
     from django.db import connections, transaction
 
     from txstore.atomic import decisions, recovery
-    from txstore.client import cluster
+    from txstore.client.django_settings import cluster
 
     def prepare() -> None:
         with transaction.atomic("left"):
@@ -201,9 +201,9 @@ def a_process_forked_during_recovery_does_not_hang() -> None:
 def a_veto_fails_one_decision_of_a_group_whatever_the_clock_says() -> None:
     from datetime import timedelta
 
-    from nodes.errors import Conflict
     from txstore.atomic import decisions, group_commit, recovery
-    from txstore.client import cluster
+    from txstore.client.django_settings import cluster
+    from txstore.errors import Conflict
 
     store = cluster()
     part = decisions.Part(decisions.prefix(store), "", ("", 0), "other", "elsewhere", decisions.now())

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest
 from tests.support.cluster import ROOT
 from tests.support.up import Up, node_pid, ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home
+from txstore.client import Cluster
+from txstore.errors import BadRequest
+from txstore.server.config.home import Home
 
 CLAIMS = 6
 

@@ -15,12 +15,12 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import StoreError
 from tests.support import composition, containers, image
 from tests.support.cluster import unready
 from tests.support.compose import TABLE, ask, cluster_of, composed, wait_ready
-from txstore.config.home import Shape
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.server.config.home import Shape
 
 DEFAULT = Shape()
 
@@ -238,7 +238,9 @@ def test_an_instruction_that_is_not_known_is_refused():
 
 def test_the_build_context_has_the_copied_files_and_no_private_ones():
     files = image.context_files()
-    assert {"manage.py", "requirements.txt", "nodes/__main__.py", "txstore/wsgi.py", "docs/errors.md"} <= set(files)
+    assert {"manage.py", "requirements.txt", "nodes/__main__.py", "txstore/server/wsgi.py", "docs/errors.md"} <= set(
+        files
+    )
     product = {"nodes", "monitoring", "txstore", "templates", "docs"}
     stages = image.parse(image.DOCKERFILE.read_text())
     copied = {arguments.split()[0] for name, arguments in stages[-1].steps if name == "COPY"}

@@ -20,7 +20,7 @@ from tests.support.docs import EXAMPLE
 from tests.support.postgres import Server
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home
+from txstore.server.config.home import Home
 
 pytestmark = pytest.mark.long
 
@@ -47,8 +47,8 @@ def move(source, target, amount):
 PROGRAM = """
 import sys
 from monitoring import move
-from nodes.errors import ConstraintViolation
-from txstore.client import cluster
+from txstore.errors import ConstraintViolation
+from txstore.client.django_settings import cluster
 
 cluster().execute("CREATE TABLE purses (id BIGINT PRIMARY KEY, coins BIGINT NOT NULL CHECK (coins >= 0))")
 cluster().execute("INSERT INTO purses (id, coins) VALUES (1, 10), (2, 10)")
@@ -57,7 +57,7 @@ try:
     move(1, 2, 7)
 except ConstraintViolation:
     print(cluster().query("SELECT id, coins FROM purses ORDER BY id")[:])
-print([name for name in ("txstore.settings", "txstore.models", "txstore.config.home") if name in sys.modules])
+print([name for name in ("txstore.settings", "txstore.server.models", "txstore.server.config.home") if name in sys.modules])
 """
 
 

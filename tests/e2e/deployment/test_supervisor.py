@@ -24,7 +24,7 @@ from tests.support.waiting import TIMEOUT_S, eventually
 SUPERVISOR = """
 import json, os, sys
 from pathlib import Path
-from txstore.machine import supervisor
+from txstore.server.launcher import supervisor
 
 supervisor.STOP_S = float(sys.argv[2])
 supervisor.LOG_BYTES_MAX = 100_000
@@ -50,7 +50,7 @@ while True:
 FORKS = """
 import os, signal
 from pathlib import Path
-from txstore.machine.supervisor import die_with_parent
+from txstore.server.launcher.supervisor import die_with_parent
 parent = os.getpid()
 child = os.fork()
 if child == 0:

@@ -17,8 +17,8 @@ from tests.support.processes import is_alive
 from tests.support.rest import Door
 from tests.support.up import Up, node_pid, ports, processes_of
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home
-from txstore.machine.up import is_free
+from txstore.server.config.home import Home
+from txstore.server.launcher.up import is_free
 
 
 @pytest.fixture

@@ -12,10 +12,7 @@ from uuid import uuid4
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import ConstraintViolation, NotSupported
 from nodes.runtime.node import MUST_NOT_RUN, open_store
-from nodes.version import VERSION
 from tests.releases import PREVIOUS, unpack_previous
 from tests.support import bank
 from tests.support.admin import AdminDoor
@@ -26,11 +23,14 @@ from tests.support.rest import Door
 from tests.support.transfers import Movers, judge
 from tests.support.up import Up, ports
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
-from txstore.config.home import Home
+from txstore.client import Cluster
+from txstore.errors import ConstraintViolation, NotSupported
+from txstore.server.config.home import Home
+from txstore.version import VERSION
 
 OLD_CLIENT = """
 import pathlib, sys
-from nodes.client import Cluster
+from txstore.client import Cluster
 for address in sys.argv[1].split(","):
     with Cluster.connect(address, secret=pathlib.Path(sys.argv[2])) as client:
         with client.transaction() as txn:

@@ -12,13 +12,13 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from nodes.errors import StoreError
 from tests.support import small_disk
 from tests.support.admin import AdminDoor
 from tests.support.cluster import LocalCluster
 from tests.support.rest import Door
 from tests.support.web import WebServer
-from txstore.config.home import Home
+from txstore.errors import StoreError
+from txstore.server.config.home import Home
 
 ACCOUNTS, BALANCE, CLIENTS, PER_S = 1_000, 1_000_000, 8, 200
 TABLE = "CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"

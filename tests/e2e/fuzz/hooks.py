@@ -13,7 +13,7 @@ from typing import Any
 import schemathesis
 from jsonschema import Draft202012Validator
 
-from nodes.requests import ACTIVE, UNDECIDED
+from txstore.protocol.requests import ACTIVE, UNDECIDED
 
 STATEMENTS: list[tuple[str, list[Any] | dict[str, Any]]] = [
     ("SELECT * FROM fuzzed ORDER BY id", []),

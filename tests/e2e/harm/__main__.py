@@ -23,7 +23,7 @@ from tests.e2e.harm.others import Others
 from tests.e2e.harm.play import play
 
 QUIET_S = 5.0
-LEFT_MOST_S = 60.0  # an abandoned interactive transaction stays open for 30 s
+LEFT_MAX_S = 60.0  # an abandoned interactive transaction stays open for 30 s
 
 
 def chosen(names: str) -> list[Attack]:
@@ -66,7 +66,7 @@ def on_one_cluster(directory: Path, left: list[Attack], seconds: float, each: bo
 def closing(ground: Field) -> list[str]:
     """Prints how long the attackers' locks and transactions remained, and returns those that still do."""
     begun = time.monotonic()
-    while (left := ground.left()) and time.monotonic() < begun + LEFT_MOST_S:
+    while (left := ground.left()) and time.monotonic() < begun + LEFT_MAX_S:
         time.sleep(0.5)
     print(f"After {time.monotonic() - begun:.1f} s there was {', '.join(left) or 'nothing'} left of the attackers.")
     if lost := ground.money():

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import uuid
 
-from nodes import ids
 from tests.e2e.harm.attack import WRITER, attack
 from tests.e2e.harm.attacker import TRANSACTIONS, Attacker
+from txstore.protocol import ids
 
 
 @attack(WRITER)

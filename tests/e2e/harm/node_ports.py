@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from nodes.wire.frames import FORMAT, MAX_HANDSHAKE_BYTES, encode_frame
-from nodes.wire.handshake import CLIENT, Handshake, Hello
 from tests.e2e.harm.attack import STRANGER, attack
 from tests.e2e.harm.attacker import Attacker
+from txstore.protocol.frames import FORMAT, MAX_HANDSHAKE_BYTES, encode_frame
+from txstore.protocol.handshake import CLIENT, Handshake, Hello
 
 
 @attack(STRANGER, hands=1)

@@ -18,7 +18,7 @@ from tests.support.web import RestClient, RestError
 
 ACCOUNTS, START = 100, 1_000_000
 EVERY_S = 0.05
-CALM_S, CALM_MOST_S = 2.0, 1.0  # the store has recovered after CALM_S without a request slower than CALM_MOST_S
+CALM_S, CALM_MAX_S = 2.0, 1.0  # the store has recovered after CALM_S without a request slower than CALM_MAX_S
 KINDS = READ, TRANSFER, JOIN = "read", "transfer", "join"
 PERIODS_S = {READ: EVERY_S, TRANSFER: EVERY_S, JOIN: 10 * EVERY_S}
 QUERIES = {
@@ -106,16 +106,16 @@ class Others:
         """Returns the seconds until the store has recovered, or None after `most_s`."""
         begun = time.monotonic()
         while (now := time.monotonic()) < begun + most_s + CALM_S:
-            late = [at for at in list(self._under_way.values()) if at < now - CALM_MOST_S]
+            late = [at for at in list(self._under_way.values()) if at < now - CALM_MAX_S]
             lately = [each for each in list(self._samples) if each.at + each.took > now - CALM_S]
-            bad = [each.at + each.took for each in lately if each.refused or each.took > CALM_MOST_S]
+            bad = [each.at + each.took for each in lately if each.refused or each.took > CALM_MAX_S]
             if not late and not bad and now > begun + CALM_S:
                 return self._last_trouble(begun)
             time.sleep(0.1)
         return None
 
     def _last_trouble(self, begun: float) -> float:
-        ends = [each.at + each.took for each in list(self._samples) if each.refused or each.took > CALM_MOST_S]
+        ends = [each.at + each.took for each in list(self._samples) if each.refused or each.took > CALM_MAX_S]
         return max(0.0, max(ends, default=begun) - begun)
 
 

@@ -18,15 +18,15 @@ from tests.e2e.harm.others import KINDS, Figures, Others, figures
 from tests.support.cluster import ROOT
 from tests.support.processes import tied_to_us
 
-MOST_P99_MS = 250.0
+MAX_P99_MS = 250.0
 LANES = 4  # attacks that one attacker tries at once, when all are tried
-BACK_MOST_S = 30.0
+BACK_MAX_S = 30.0
 
 
 @dataclass
 class Round:
     """`told` counts the attackers' answers by attack. `back_s` is the recovery time after the attack, or None if it
-    exceeded `BACK_MOST_S`."""
+    exceeded `BACK_MAX_S`."""
 
     name: str
     told: dict[str, Counter[str]] = field(default_factory=dict)
@@ -40,14 +40,14 @@ class Round:
         for kind, met in self.met.items():
             if not met.count:
                 words.append(f"no {kind} was answered")
-            if judge_times and met.p99 > MOST_P99_MS:
-                words.append(f"p99 of a {kind} was {met.p99:.0f} ms, at most {MOST_P99_MS:.0f} ms is allowed")
+            if judge_times and met.p99 > MAX_P99_MS:
+                words.append(f"p99 of a {kind} was {met.p99:.0f} ms, at most {MAX_P99_MS:.0f} ms is allowed")
             if met.refused:
                 words.append(f"{len(met.refused)} times a {kind} was refused: {met.refused[0]}")
         if self.lost:
             words.append(f"leaders were lost: {', '.join(self.lost)}")
         if self.back_s is None:
-            words.append(f"{BACK_MOST_S:.0f} s after the attack the others were not answered as before")
+            words.append(f"{BACK_MAX_S:.0f} s after the attack the others were not answered as before")
         return [f"{self.name}: {each}" for each in words]
 
 
@@ -112,7 +112,7 @@ def play(ground: Field, others: Others, name: str, attacks: Sequence[Attack], se
     since = time.monotonic()
     seen = Round(name, attackers.attack(seconds))
     until = time.monotonic()
-    seen.back_s = others.wait_calm(BACK_MOST_S)
+    seen.back_s = others.wait_calm(BACK_MAX_S)
     seen.met = {kind: figures(others.between(since, until, kind)) for kind in KINDS}
     if seen.back_s is not None:
         seen.lost = [name for name, led in ground.leaders().items() if led != leaders.get(name)]

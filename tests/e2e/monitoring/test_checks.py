@@ -25,7 +25,7 @@ from tests.support.redis import redis_server
 from tests.support.tiers import long
 from tests.support.up import Up, end, node_pid, ports, refuse_bad_logs
 from tests.support.waiting import eventually
-from txstore.config.home import Home
+from txstore.server.config.home import Home
 
 AWAY_S = 14.0
 LEAN_MB = 90
@@ -50,7 +50,9 @@ def watch(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         refuse_bad_logs(home)
 
 
-@pytest.mark.parametrize(("module", "scheme"), [("txstore.pgwire", "postgresql"), long("txstore.web", "http")])
+@pytest.mark.parametrize(
+    ("module", "scheme"), [("txstore.server.pgwire", "postgresql"), long("txstore.server.web", "http")]
+)
 def test_a_server_that_hangs_is_reported(watch, module, scheme):
     (check,) = [each for each in watch.door.ask("GET", PATH).body["checks"] if each["check"] == "server_answers"]
     (server,) = [each["subject"] for each in check["subjects"] if each["subject"].startswith(scheme)]

@@ -23,7 +23,7 @@ from tests.support.redis import redis_server
 from tests.support.rest import Door
 from tests.support.up import Up, end, ports, refuse_bad_logs
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home, Shape
+from txstore.server.config.home import Home, Shape
 
 pytestmark = pytest.mark.long
 

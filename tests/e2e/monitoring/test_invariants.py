@@ -13,10 +13,10 @@ from django.test import Client
 from monitoring.checks import collect, health, runs
 from monitoring.invariants import checking, status
 from monitoring.invariants.models import Invariant, Violation
-from nodes.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
 from nodes.reports.trace import NEWEST_KEPT
 from tests.support.cluster import served
 from tests.support.statuses import forget
+from txstore.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
 
 pytestmark = pytest.mark.django_db
 PAGE = "/admin/monitoring/invariant/"

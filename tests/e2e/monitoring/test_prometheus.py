@@ -18,13 +18,13 @@ import requests
 from playwright.sync_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 
-from nodes.errors import StoreError
 from nodes.metrics.definitions import METRICS, NODE
 from tests.support import composition
 from tests.support.browser import Window
 from tests.support.compose import TABLE, ask, cluster_of, composed, wait_ready
 from tests.support.containers import Containers, wait_until
 from tests.support.waiting import TIMEOUT_S
+from txstore.errors import StoreError
 
 pytestmark = pytest.mark.long
 

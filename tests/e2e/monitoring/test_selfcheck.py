@@ -18,7 +18,7 @@ from tests.support.cluster import ROOT, LocalCluster, served
 from tests.support.mutants import copy_with
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import RestClient, WebServer
-from txstore.config.home import Home, Shape
+from txstore.server.config.home import Home, Shape
 
 RUNS = 8
 

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster
 from nodes.core.txn import steps
-from nodes.errors import BadRequest, ConstraintViolation, Forbidden, NotFound
-from nodes.requests import Step, Trace
 from tests.support.cluster import LocalCluster
 from tests.support.load import ACCOUNTS, CREDIT, DEBIT, open_bank, transfer
 from tests.support.waiting import eventually, from_all_nodes
+from txstore.client import Cluster
+from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotFound
+from txstore.protocol import ids
+from txstore.protocol.requests import Step, Trace
 
 
 @pytest.fixture(scope="module")

@@ -16,14 +16,14 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from oteltap.oteltap_core import OtelTapCore
 
-from nodes.client import Cluster
 from tests.support import bank
 from tests.support.cluster import HOST, LocalCluster, free_ports
 from tests.support.registered import Site, add
 from tests.support.rest import PATH, Answer, Door
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.tracing import traceparent
+from txstore.client import Cluster
+from txstore.server.tracing import traceparent
 
 POST = f"POST {PATH}"
 OWN_TEXT = {"database": "billing", "sql": "SELECT current_query(); -- of the caller"}

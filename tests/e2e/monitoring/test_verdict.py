@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from nodes.client import Cluster
 from tests.support.health import PATH, Watch, now, stopped_without_a_lock, time_of
 from tests.support.receiver import receiving
 from tests.support.up import Up, end, node_pid, ports
 from tests.support.waiting import eventually
-from txstore.config.home import Home
+from txstore.client import Cluster
+from txstore.server.config.home import Home
 
 pytestmark = pytest.mark.alone
 

@@ -10,13 +10,13 @@ from contextlib import closing
 import pytest
 from playwright.sync_api import Browser, expect
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, Forbidden, TransactionAborted
-from nodes.workload import READING, Period, Search
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from tests.support.web import RestClient, WebServer
+from txstore.client import Cluster
+from txstore.errors import BadRequest, Forbidden, TransactionAborted
+from txstore.protocol.workload import READING, Period, Search
 
 
 def make_table(client: Cluster, name: str, rows: int = 20) -> str:

@@ -12,14 +12,14 @@ from uuid import uuid4
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import SnapshotTooOld
-from nodes.requests import Reply, Request, Statement
 from tests.support import bank
 from tests.support.clocks import ClockedCluster, clocked, set_clock
 from tests.support.cluster import serving
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.errors import SnapshotTooOld
+from txstore.protocol.requests import Reply, Request, Statement
 
 ASKED_FOR_S = 3.0  # long enough for six advances of the watermarks
 

@@ -8,17 +8,17 @@ from collections.abc import Callable
 
 import pytest
 
-from nodes.client import Cluster
 from nodes.core.raft.messages import RequestVote
-from nodes.errors import AuthenticationFailed, Forbidden, StoreError
-from nodes.ids import group_code
 from nodes.runtime.messages import peers
-from nodes.wire.credentials import CLIENT, NODE, OPERATOR
 from tests.runtime.scene import refusal
 from tests.support import bank
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.config.home import Home
+from txstore.client import Cluster
+from txstore.errors import AuthenticationFailed, Forbidden, StoreError
+from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
+from txstore.protocol.ids import group_code
+from txstore.server.config.home import Home
 
 ROLES = (NODE, CLIENT, OPERATOR)
 TERM = 10_000

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import Unavailable
 from tests.e2e.decay import PAGE_BYTES, change_bytes
 from tests.support.cluster import LocalCluster, served
 from tests.support.tiers import long
 from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.errors import Unavailable
 
 JOURNAL_FAILED = 74
 CONSTANTS = {"compact_entries": 20, "kept_entries": 5, "chunk_bytes": 20_000, "segment_bytes": 20_000}

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.requests import Reply
 from nodes.sql.keys import shard_of_slot, shard_slot
 from tests.e2e.recovery import trace
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.mutants import copy_with
+from txstore.client import Cluster
+from txstore.protocol.requests import Reply
 
 MUTANTS = ("journal-without-fdatasync", "journal-without-waiting")
 SYNC_DELAY_US = 30_000

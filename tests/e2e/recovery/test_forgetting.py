@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import StoreError
-from nodes.requests import COMMITTED, EXPIRED
 from tests.support import bank
 from tests.support.cluster import LocalCluster, served
 from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.protocol.requests import COMMITTED, EXPIRED
 
 CONSTANTS = {
     "compact_entries": 60,

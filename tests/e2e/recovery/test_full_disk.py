@@ -17,13 +17,13 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import DID_NOT_HAPPEN, StoreError, Unavailable
 from nodes.storage.reserve import Reserve
 from tests.support.cluster import LocalCluster, served
 from tests.support.small_disk import filled, mounted
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import RestClient, RestError, WebServer
+from txstore.client import Cluster
+from txstore.errors import DID_NOT_HAPPEN, StoreError, Unavailable
 
 SMALL = {"segment_bytes": 200_000, "compact_bytes": 200_000}
 INSERT = "INSERT INTO notes (id, words) VALUES ($1, $2)"

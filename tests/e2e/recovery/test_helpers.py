@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import StoreError, TooLarge
 from tests.support.cluster import LocalCluster, served
 from tests.support.processes import descendants, is_alive
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.client import Cluster
+from txstore.errors import StoreError, TooLarge
 
 ROWS = 3_000
 POINT_READ = "SELECT value FROM long_ones WHERE id = 1"

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.errors import StoreError
 from tests.e2e import histories
 from tests.e2e.histories import FaultyCluster
 from tests.e2e.proxy import FAIR, Weather
 from tests.support.waiting import eventually
+from txstore.errors import StoreError
 
 pytestmark = pytest.mark.alone
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import NotFound, Unavailable
 from tests.support import bank
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.errors import NotFound, Unavailable
 
 
 @pytest.fixture(scope="module", autouse=True)

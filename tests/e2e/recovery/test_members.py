@@ -10,15 +10,15 @@ from uuid import uuid4
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, NotFound
 from nodes.network.known_nodes import GONE_S
 from nodes.runtime.node import MUST_NOT_RUN
 from tests.support import bank
 from tests.support.cluster import LocalCluster, served
 from tests.support.transfers import Movers, judge
 from tests.support.waiting import eventually
-from txstore.operations import members
+from txstore.client import Cluster
+from txstore.errors import BadRequest, NotFound
+from txstore.server.operations import members
 
 STORED_S = 2.0  # by then the stores hold all applied entries, so a restarted node knows them at once
 

@@ -17,16 +17,16 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import ExpectationFailed, StoreError, TooLarge
-from nodes.helpers.priority import KEEP_PRIORITY, LOWEST
-from nodes.mirror.connection import MOST_KEPT_BYTES
-from nodes.mirror.server import Server, installation
+from nodes.postgres.connection import MAX_KEPT_BYTES
+from nodes.postgres.server import Server, installation
+from nodes.workers.priority import KEEP_PRIORITY, LOWEST
 from tests.support.cluster import ROOT, LocalCluster, served
 from tests.support.logs import faults
 from tests.support.processes import descendants, memory_kb
 from tests.support.tiers import sampled
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.client import Cluster
+from txstore.errors import ExpectationFailed, StoreError, TooLarge
 
 JOIN = "SELECT count(*) FROM counters AS a JOIN counters AS b USING (id)"
 LONG = "SELECT sum(n) FROM generate_series(1, 100000) AS n, generate_series(1, 100000) AS m"
@@ -168,9 +168,9 @@ def test_no_statement_leaves_memory_behind_for_the_next(local_cluster: LocalClus
     def most_bytes() -> int:
         with suppress(OSError, IndexError):  # a process has just ended
             return max(memory_kb(pid, "VmData") for pid in named(local_cluster, "postgres")) << 10
-        return MOST_KEPT_BYTES
+        return MAX_KEPT_BYTES
 
-    eventually(lambda: most_bytes() < MOST_KEPT_BYTES)
+    eventually(lambda: most_bytes() < MAX_KEPT_BYTES)
 
 
 @pytest.mark.long

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import DID_NOT_HAPPEN, Unavailable
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.errors import DID_NOT_HAPPEN, Unavailable
 
 
 @pytest.fixture

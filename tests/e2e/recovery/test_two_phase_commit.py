@@ -5,11 +5,11 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from nodes.client import Cluster
-from nodes.requests import ABORTED, IN_DOUBT
 from tests.support import bank
 from tests.support.cluster import served
 from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.protocol.requests import ABORTED, IN_DOUBT
 
 
 def prepared_shards(client: Cluster) -> set[str]:

@@ -14,7 +14,7 @@ from tests.support.logs import faults
 from tests.support.rest import PATH, Answer, Door, check_problem
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.config.home import Home
+from txstore.server.config.home import Home
 
 # Creates three users with their tokens, and one expired token.
 MAKE_USERS = """

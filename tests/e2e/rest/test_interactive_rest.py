@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster
 from tests.support.accounts import ADD, BALANCE, balance, create_accounts
 from tests.support.cluster import LocalCluster
 from tests.support.rest import PATH, Door, check_problem, post
 from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.protocol import ids
 
 
 @pytest.fixture(scope="module")

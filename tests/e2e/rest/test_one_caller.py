@@ -10,8 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import StoreError
 from tests.e2e.harm import planning
 from tests.e2e.harm.attack import READER, WRITER, all_attacks
 from tests.e2e.harm.field import READERS, Field, prepared
@@ -19,6 +17,8 @@ from tests.e2e.harm.others import KINDS, Others, figures
 from tests.e2e.harm.play import play
 from tests.e2e.harm.table import together_lines
 from tests.support.rest import PATH, Answer, Door
+from txstore.client import Cluster
+from txstore.errors import StoreError
 
 pytestmark = pytest.mark.alone
 

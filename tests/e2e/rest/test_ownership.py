@@ -11,13 +11,13 @@ from uuid import uuid4
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster
-from nodes.errors import Forbidden
 from tests.support.accounts import ADD, balance, create_accounts
 from tests.support.cluster import LocalCluster
 from tests.support.rest import PATH, Answer, Door, check_problem, post
 from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.errors import Forbidden
+from txstore.protocol import ids
 
 pytestmark = pytest.mark.usefixtures("bank")
 
@@ -122,7 +122,9 @@ def test_an_operator_can_end_any_transaction_and_that_is_logged(
         assert post(olga, f"{at}/{verb}").body["state"] == "aborted"
         check_problem(post(alice, f"{at}/commit"), 409, "aborted")
     assert balance(bank, 4) == before
-    listing = "from txstore.models import Operation; print(*Operation.objects.values_list('by', 'what'), sep='\\n')"
+    listing = (
+        "from txstore.server.models import Operation; print(*Operation.objects.values_list('by', 'what'), sep='\\n')"
+    )
     told = web.manage("shell", "--verbosity", "0", "-c", listing)
     id = at.rpartition("/")[2]
     assert f"('olga', 'resolve {id}')" in told

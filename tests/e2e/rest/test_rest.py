@@ -11,12 +11,12 @@ from uuid import uuid4
 import pytest
 
 from monitoring.checks.rules import TITLES
-from nodes import ids
-from nodes.limits import MAX_MESSAGE_BYTES
 from tests.support.cluster import LocalCluster
 from tests.support.rest import PATH, Answer, Door, check_problem, transfer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
+from txstore.protocol import ids
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 ACCOUNTS = 12
 BALANCE = 100

@@ -16,7 +16,7 @@ from tests.support.logs import faults
 from tests.support.redis import Redis, redis_server
 from tests.support.rest import Door, check_problem
 from tests.support.web import WebServer
-from txstore.accounts.password_forms import USER_AT_ADDRESS
+from txstore.server.accounts.password_forms import USER_AT_ADDRESS
 
 
 @pytest.fixture

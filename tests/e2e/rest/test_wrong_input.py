@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
-from nodes.errors import BadRequest
-from nodes.requests import Request, Statement
 from tests.support.cluster import LocalCluster
 from tests.support.logs import faults
 from tests.support.rest import PATH, Door, check_problem
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
+from txstore.errors import BadRequest
+from txstore.protocol import ids
+from txstore.protocol.requests import Request, Statement
 
 ROWS = [[1, 100, "one"], [2, 200, "two"], [3, 300, None]]
 DELETE = {"sql": "DELETE FROM kept"}

@@ -15,10 +15,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from nodes import ids
-from nodes.client import Cluster
 from nodes.core.txn import steps
-from nodes.errors import (
+from tests.e2e.transactions.schedules import Answer, Run, Schedule
+from tests.support.rest import PATH, Door
+from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.errors import (
     UNKNOWN,
     Conflict,
     ErrorInfo,
@@ -27,11 +29,9 @@ from nodes.errors import (
     TransactionAborted,
     Unavailable,
 )
-from nodes.requests import COMMITTED
-from nodes.wire.ages import Ages
-from tests.e2e.transactions.schedules import Answer, Run, Schedule
-from tests.support.rest import PATH, Door
-from tests.support.waiting import TIMEOUT_S
+from txstore.protocol import ids
+from txstore.protocol.priority import Ages
+from txstore.protocol.requests import COMMITTED
 
 PATIENCE_MS = 30_000
 ADMIN = 1  # the id of the first user in Django's database

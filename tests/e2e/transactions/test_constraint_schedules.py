@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import ConstraintViolation, TransactionAborted
 from tests.e2e.transactions.actors import TRIES, ByClient, play, shown
 from tests.e2e.transactions.schedules import REFUSED, Answer, Run, Tables, answer, created, read, wrong
 from tests.support.cluster import LocalCluster
 from tests.support.tiers import sampled
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.errors import ConstraintViolation, TransactionAborted
 
 TABLES = Tables(
     create=(

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from nodes.client import Cluster
 from tests.support.cluster import LocalCluster, served
 from tests.support.tiers import long
+from txstore.client import Cluster
 
 MANY = 100
 MARKS = 1  # a leader may write one watermark entry, regardless of the load

@@ -10,9 +10,11 @@ from uuid import uuid4
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster, Transaction
-from nodes.errors import (
+from tests.support.accounts import ACCOUNTS, ADD, READ, WITHIN_IDLE_S, balance, create_accounts
+from tests.support.cluster import LocalCluster, served
+from tests.support.waiting import eventually
+from txstore.client import Cluster, Transaction
+from txstore.errors import (
     DID_NOT_HAPPEN,
     HAPPENED,
     UNKNOWN,
@@ -22,10 +24,8 @@ from nodes.errors import (
     TransactionAborted,
     Unavailable,
 )
-from nodes.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
-from tests.support.accounts import ACCOUNTS, ADD, READ, WITHIN_IDLE_S, balance, create_accounts
-from tests.support.cluster import LocalCluster, served
-from tests.support.waiting import eventually
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
 
 OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN, ACTIVE: UNKNOWN, UNDECIDED: UNKNOWN}
 ALL = [(ADD, [0, id]) for id in range(1, ACCOUNTS + 1)]

@@ -9,12 +9,12 @@ from uuid import uuid4
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, Unavailable
-from nodes.requests import Reply
 from tests.support.cluster import LocalCluster
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.client import Cluster
+from txstore.errors import BadRequest, Unavailable
+from txstore.protocol.requests import Reply
 
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM near ORDER BY id"

@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster, Transaction
-from nodes.errors import (
+from tests.support.accounts import ACCOUNTS, ADD, BALANCE, READ, WITHIN_IDLE_S, balance, create_accounts, total
+from tests.support.cluster import LocalCluster, served
+from tests.support.waiting import eventually
+from txstore.client import Cluster, Transaction
+from txstore.errors import (
     BadRequest,
     Conflict,
     ConstraintViolation,
@@ -22,9 +24,7 @@ from nodes.errors import (
     StoreError,
     TransactionAborted,
 )
-from tests.support.accounts import ACCOUNTS, ADD, BALANCE, READ, WITHIN_IDLE_S, balance, create_accounts, total
-from tests.support.cluster import LocalCluster, served
-from tests.support.waiting import eventually
+from txstore.protocol import ids
 
 IDLE_MS = 3_000
 

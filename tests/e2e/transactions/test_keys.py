@@ -15,18 +15,18 @@ from uuid import uuid4
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster
-from nodes.client.connection import Connection
-from nodes.client.threads import Threads, run
-from nodes.errors import UNKNOWN, ConstraintViolation, KeyReused, NotFound, StoreError, TransactionAborted
-from nodes.requests import ABORTED, COMMITTED, Reply, Request, Statement
-from nodes.wire.codec import Codec
-from nodes.wire.protocol import Call, Done, Failed, FromClient, Named, ToClient
 from tests.support import bank
 from tests.support.cluster import LocalCluster
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S
+from txstore.client import Cluster
+from txstore.client.connection import Connection
+from txstore.client.threads import Threads, run
+from txstore.errors import UNKNOWN, ConstraintViolation, KeyReused, NotFound, StoreError, TransactionAborted
+from txstore.protocol import ids
+from txstore.protocol.codec import Codec
+from txstore.protocol.messages import Call, Done, Failed, FromClient, Named, ToClient
+from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
 
 RACES = 20
 INSERT = "INSERT INTO notes (id, words) VALUES ($1, $2)"

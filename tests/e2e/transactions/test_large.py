@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.client import Cluster, Transaction
-from nodes.errors import DID_NOT_HAPPEN, ConstraintViolation, StoreError
 from tests.support import large
 from tests.support.cluster import LocalCluster, served
 from tests.support.logs import faults
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.client import Cluster, Transaction
+from txstore.errors import DID_NOT_HAPPEN, ConstraintViolation, StoreError
 
 ROWS = 30_000  # on two shards
 PAGED_S = 150

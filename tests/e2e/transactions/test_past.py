@@ -8,12 +8,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from nodes import ids
-from nodes.client import Cluster
-from nodes.errors import BadRequest, SnapshotTooOld
 from tests.support.cluster import LocalCluster
 from tests.support.tiers import long
 from tests.support.waiting import eventually
+from txstore.client import Cluster
+from txstore.errors import BadRequest, SnapshotTooOld
+from txstore.protocol import ids
 
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM past ORDER BY id"

@@ -12,10 +12,10 @@ from itertools import count
 
 import pytest
 
-from nodes.client import Cluster, Transaction
-from nodes.errors import Conflict, LockNotAvailable, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.client import Cluster, Transaction
+from txstore.errors import Conflict, LockNotAvailable, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
 
 QUEUES, JOBS, WORKERS = 4, 80, 4
 TAKE = "SELECT queue, id FROM jobs WHERE worker IS NULL ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"

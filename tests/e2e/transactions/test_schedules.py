@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import pytest
 
-from nodes.client import Cluster
 from nodes.sql import keys
 from nodes.sql.schema import INT
 from tests.e2e.transactions.actors import TRIES, ByClient, ByRest, Session, play, shown
@@ -22,6 +21,7 @@ from tests.support.cluster import LocalCluster, drop_everything
 from tests.support.rest import Door
 from tests.support.tiers import long
 from tests.support.web import WebServer
+from txstore.client import Cluster
 
 KEYS = {f"{{{number}}}": number for number in range(1, 5)}
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, TooLarge
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.errors import BadRequest, TooLarge
 
 MIB = 1 << 20
 

@@ -10,10 +10,10 @@ from uuid import UUID
 
 import pytest
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, ConstraintViolation, ExpectationFailed
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed
 
 ROUNDS = 5
 KEYS = range(1, 41)

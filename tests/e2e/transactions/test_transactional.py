@@ -11,12 +11,12 @@ import pytest
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
 
-from nodes import ids
-from nodes.client import Cluster
-from nodes.errors import ConstraintViolation, TransactionAborted
 from tests.support.accounts import ACCOUNTS, ADD, BALANCE, READ, balance, create_accounts, total
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.errors import ConstraintViolation, TransactionAborted
+from txstore.protocol import ids
 from txstore.transactional import current, on_commit, transactional
 
 clients: list[Cluster] = []

@@ -17,7 +17,7 @@ from monitoring.checks import record
 from monitoring.checks.verdicts import Sample
 from tests.support.cluster import free_ports
 from tests.support.receiver import Receiver, receiving
-from txstore.config import environment
+from txstore.server.config import environment
 
 
 class Watch:

@@ -11,7 +11,7 @@ from django_celery_beat.models import PeriodicTask
 from monitoring.alerts import dispatch, lifecycle, mail
 from monitoring.alerts.models import Alert, Receiver, Silence
 from monitoring.checks import oversight
-from txstore.config import environment
+from txstore.server.config import environment
 
 HOUR = 3_600
 

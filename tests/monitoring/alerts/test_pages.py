@@ -18,7 +18,7 @@ from monitoring.alerts.models import Alert, Silence
 from monitoring.checks.rules import TITLES
 from monitoring.export.__main__ import ROOT, files
 from monitoring.history.models import Anomaly
-from txstore.models import Operation
+from txstore.server.models import Operation
 
 LIST, FORM, PASSWORD = "/admin/alerts/", {"reason": "a new disk", "minutes": 60}, "a long password for the hook"
 REPORTED = {
@@ -93,7 +93,7 @@ def test_the_hook_stores_nothing_from_strangers_from_wrong_bodies_or_from_oursel
 
 
 def test_reported_alerts_are_bounded_in_number_and_time(report, watch, monkeypatch):
-    monkeypatch.setattr(alertmanager, "MOST_RECEIVED", 2)
+    monkeypatch.setattr(alertmanager, "MAX_RECEIVED", 2)
     for fingerprint in "abc":
         report(fingerprint=fingerprint)
     watch.wait(14 * 3_600)

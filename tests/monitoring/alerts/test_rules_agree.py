@@ -18,9 +18,9 @@ from monitoring.checks.verdicts import SEVERITY, Standing, is_bad
 from monitoring.metrics.scrape import of_status
 from monitoring.metrics.window import Window
 from nodes.metrics.definitions import METRICS
-from nodes.metrics.samples import BUCKETS, Sample, sample, with_label
 from tests.support.statuses import group, node, status
 from tests.support.tidy import ROOT
+from txstore.protocol.samples import BUCKETS, Sample, sample, with_label
 
 STEP_S, STEPS, FAULTY_STEPS = 5, 80, 25
 

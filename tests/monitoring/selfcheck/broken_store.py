@@ -8,9 +8,9 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from nodes.client import Cluster
-from nodes.errors import BadRequest, ExpectationFailed, OutcomeUnknown
-from nodes.requests import ABORTED, COMMITTED, Fate, Reply, Result, Statement
+from txstore.client import Cluster
+from txstore.errors import BadRequest, ExpectationFailed, OutcomeUnknown
+from txstore.protocol.requests import ABORTED, COMMITTED, Fate, Reply, Result, Statement
 
 SOUND = "keeps its promises"
 STALE = "snapshots are those of some transactions ago"

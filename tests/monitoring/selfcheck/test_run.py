@@ -11,11 +11,11 @@ from monitoring.checks.verdicts import FAIL, OK, UNKNOWN
 from monitoring.selfcheck.bank import faults_of_book
 from monitoring.selfcheck.run import WORKLOADS, Finding, Wishes, run, worst_of
 from monitoring.selfcheck.scratch import KEPT_S, Scratch, Supply
-from nodes.errors import BadRequest, Unavailable
-from nodes.requests import Table
 from tests.monitoring.selfcheck import broken_store
 from tests.monitoring.selfcheck.broken_store import BrokenStore
 from tests.support.waiting import eventually
+from txstore.errors import BadRequest, Unavailable
+from txstore.protocol.requests import Table
 
 ANY = ".+"
 

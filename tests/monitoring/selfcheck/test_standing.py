@@ -14,8 +14,8 @@ from monitoring.checks.rules import SELF_CHECK
 from monitoring.models import CheckResult, SelfCheck
 from monitoring.selfcheck import verdict
 from monitoring.selfcheck.run import WORKLOADS, Finding
-from nodes.errors import Unavailable
 from tests.support.receiver import Receiver, receiving
+from txstore.errors import Unavailable
 
 pytestmark = pytest.mark.django_db
 CYCLE = "G2-item: transactions did not see each other's writes"

@@ -19,10 +19,10 @@ from monitoring.checks.health import SELFCHECK
 from monitoring.models import SelfCheck
 from monitoring.selfcheck import verdict
 from monitoring.selfcheck.run import WORKLOADS, Wishes
-from nodes.client import Cluster
-from nodes.errors import Unavailable
 from tests.monitoring.selfcheck import broken_store
 from tests.monitoring.selfcheck.broken_store import BrokenStore
+from txstore.client import Cluster
+from txstore.errors import Unavailable
 
 pytestmark = pytest.mark.django_db
 SHORT = Wishes(1.0, 2, ("causal-reverse", "bank"))

@@ -14,8 +14,6 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from nodes.errors import ConstraintViolation
-from nodes.requests import Reply
 from nodes.sql.gather import indexes
 from nodes.sql.schema import ForeignKey, Index, TableDef
 from tests.sim.coverage import count
@@ -23,6 +21,8 @@ from tests.sim.history import STRICT
 from tests.sim.operations import Bank, Operation
 from tests.sim.shop.model import COUNTING
 from tests.sim.truth import FOREVER, Truth, demand
+from txstore.errors import ConstraintViolation
+from txstore.protocol.requests import Reply
 
 INDEXES, PARENTS, ONCE = "20 indexes", "21 foreign keys", "22 sequences"
 

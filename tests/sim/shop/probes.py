@@ -6,9 +6,9 @@ from nodes.gateway.access import Snapshot
 from nodes.gateway.execution import Execution
 from nodes.gateway.gathering import Gathering
 from nodes.gateway.sequences import Sequences
-from nodes.mirror.conversion import Convert
-from nodes.mirror.definitions import PlanChange
-from nodes.mirror.evaluation import Evaluate
+from nodes.postgres.conversion import Convert
+from nodes.postgres.definitions import PlanChange
+from nodes.postgres.evaluation import Evaluate
 from tests.sim.coverage import _after, _before, _if
 
 _before(Snapshot, "run")(lambda self, parts, deadline: _if(self.ts, "gathered at a snapshot in several rounds"))

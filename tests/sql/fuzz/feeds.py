@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 PAGE_CHANGES = 7
 

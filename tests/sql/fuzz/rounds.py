@@ -18,30 +18,30 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from nodes.errors import StoreError
 from tests.sql.both import REFUSED, Answer, Both, difference
 from tests.sql.fuzz.feeds import FeedCopy
 from tests.sql.fuzz.queries import Queries
 from tests.sql.fuzz.schemas import Schemas, Table, read_tables
 from tests.sql.fuzz.values import TYPES
 from tests.sql.fuzz.writes import Contents, Writes
-from txstore.backups.archive import BackupError
-from txstore.backups.jobs import Jobs
-from txstore.backups.restoring import restore
-from txstore.backups.saving import back_up
+from txstore.errors import StoreError
+from txstore.server.backups.archive import BackupError
+from txstore.server.backups.jobs import Jobs
+from txstore.server.backups.restoring import restore
+from txstore.server.backups.saving import back_up
 
 STATEMENTS = 150  # in each round, without those that set it up or check it
-MOST_ROWS = 3_000  # a larger result is not compared
+MAX_ROWS = 3_000  # a larger result is not compared
 OPEN_SNAPSHOTS = 3  # of each table
 HISTORY_KEPT_MS = 600_000  # snapshots and feeds last for a round
 TINY_LIMITS = (
     "nodes.gateway.gathering:PAGE_ROWS=2",
     "nodes.gateway.gathering:GROWTH=3",
     "nodes.gateway.schema_changes:PAGE_ROWS=6",
-    "nodes.gateway.statements:MOST_COMPUTED=1000",
-    "nodes.sql.gather.reads:MOST_ENTRIES=8",
+    "nodes.gateway.statements:MAX_COMPUTED=1000",
+    "nodes.sql.gather.reads:MAX_ENTRIES=8",
     "nodes.sql.gather.reads:MOST_KEYS=20",
-    "nodes.sql.gather.reads:MOST_VALUES=8",
+    "nodes.sql.gather.reads:MAX_VALUES=8",
     "nodes.sql.gather.constraints:KEYS_AT_ONCE=5",
     "nodes.sql.gather.changes:FRAGMENT_ROWS=3",
     "nodes.sql.gather.changes:STEP_ROWS=12",
@@ -128,7 +128,7 @@ class Round:
         sql, params = make.finish(query.sql)
         theirs = self._sides.theirs.ask(sql, params)
         is_dull = not theirs.error and not theirs.rows and self._rng.random() < 0.75  # an empty result shows little
-        if is_dull or theirs.row_count > MOST_ROWS:
+        if is_dull or theirs.row_count > MAX_ROWS:
             return True
         self._judge(sql, params, theirs, self._sides.ours.ask(sql, params), query.is_ordered)
         return self._count("query", theirs)

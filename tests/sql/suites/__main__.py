@@ -20,7 +20,7 @@ from pathlib import Path
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from nodes.helpers.priority import KEEP_PRIORITY
+from nodes.workers.priority import KEEP_PRIORITY
 from tests.sql.suites import isolation, regression, source
 from tests.sql.suites.sessions import DIFFERENT, EQUAL, Database, Outcome
 from tests.support.cluster import ROOT

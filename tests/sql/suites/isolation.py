@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.tokens import statements_of
 from tests.sql.suites.sessions import ABOUT_PLANS, DIFFERENT, EQUAL, FAILING, REFUSED, Database, Outcome, Reply, Session
+from txstore.protocol.lexer import statements_of
 
 SERIAL = "equal to a serial run"
 SERIALIZATION_FAILURE = "serialization failure, the rest equal to a serial run"

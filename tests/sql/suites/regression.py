@@ -16,8 +16,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.tokens import statements_of, tokens_of
 from tests.sql.suites.sessions import ABOUT_PLANS, DIFFERENT, EQUAL, FAILING, REFUSED, Database, Outcome, Reply, Session
+from txstore.protocol.lexer import statements_of, tokens_of
 
 FOLLOWS, LEFT_OUT = "follows from an earlier refusal", "not sent (plans, psql's variables)"
 DDL_STAYS = "differs: ROLLBACK does not undo DDL"

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import psycopg
 from psycopg.pq import DiagnosticField, ExecStatus, TransactionStatus
 
-from nodes.client import Cluster
 from tests.support.cluster import drop_everything
+from txstore.client import Cluster
 
 EQUAL, REFUSED, DIFFERENT = "equal", "refused", "DIFFERENT"
 FIRST_OWN_TYPE = 16384

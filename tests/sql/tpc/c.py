@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from itertools import product
 
-from nodes.client import Cluster, Transaction
 from tests.sql.both import store
 from tests.sql.tpc.c_data import DISTRICTS, Size, last_name, load, violated
+from txstore.client import Cluster, Transaction
 
 DECK = ("new_order",) * 10 + ("payment",) * 10 + ("order_status", "delivery", "stock_level")  # clause 5.2.4.2
 

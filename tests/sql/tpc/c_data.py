@@ -9,7 +9,7 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.client import Cluster
+from txstore.client import Cluster
 
 DISTRICTS = range(1, 11)
 ROWS_AT_ONCE = 500

@@ -8,10 +8,10 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import Error, connections
 
-from nodes.errors import StoreError
 from txstore.atomic.closing import close
 from txstore.atomic.databases import of_postgresql
 from txstore.atomic.recovery import GRACE_S, ROUND_S, delete_decisions, reports, settle
+from txstore.errors import StoreError
 
 
 class Command(BaseCommand):

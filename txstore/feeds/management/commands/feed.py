@@ -15,10 +15,10 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import close_old_connections
 
 from monitoring.brief_http import post_json
-from nodes.errors import LockNotAvailable, SnapshotTooOld, StoreError
-from nodes.feed import Changes, page_to_json
+from txstore.errors import LockNotAvailable, SnapshotTooOld, StoreError
 from txstore.feeds import changed
 from txstore.feeds.subscription import Subscription
+from txstore.protocol.feed import Changes, page_to_json
 
 SECRET = "TXSTORE_FEED_SECRET"
 PATIENCE_S = 30.0

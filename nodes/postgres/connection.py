@@ -1,0 +1,285 @@
+"""Connects to the private PostgreSQL, and turns its errors into ours.
+
+Two sessions that fill the same row into one table would block each other. So each connection has a database of its own,
+which outlives it and serves the next one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import mmap
+import re
+import select
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+import psycopg
+from psycopg import pq
+from psycopg.pq import DiagnosticField, ExecStatus
+
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge, Unavailable, shortened
+
+CONNECT_S, AGAIN_S = 60.0, 0.01
+ROWS_AT_ONCE = 100
+FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
+MAX_KEPT_BYTES = 200 << 20
+
+Result = pq.abc.PGresult
+Cells = list[list[bytes | None]]
+
+_CLASSES: dict[str, type[StoreError]] = {
+    "0A": NotSupported, "23": ConstraintViolation, "44": ConstraintViolation, "53": TooLarge, "54": TooLarge,
+}  # fmt: skip
+# setup.sql denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
+_DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
+_SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
+_DETAILS = {
+    "more": DiagnosticField.MESSAGE_DETAIL,
+    "hint": DiagnosticField.MESSAGE_HINT,
+    "table": DiagnosticField.TABLE_NAME,
+    "column": DiagnosticField.COLUMN_NAME,
+    "constraint": DiagnosticField.CONSTRAINT_NAME,
+}
+
+
+class Lost(Unavailable):
+    """The connection has ended. Nothing that ran on it had any effect, so the work can be repeated."""
+
+
+class Connection:
+    """Talks to the server whose socket is in `home`, and waits for it if it is starting. Raises Lost, here and in every
+    method. `trees` collects the trees that PostgreSQL prints. It waits until `database` is free, if that is given."""
+
+    def __init__(self, home: Path, database: str = "") -> None:
+        self.trees: list[str] = []
+        until = time.monotonic() + CONNECT_S
+        while True:
+            try:
+                self._slot, self._connection = _open(home, database)
+                break
+            except OSError as error:
+                if time.monotonic() > until:
+                    words = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
+                    raise Lost(words) from error
+                select.select([], [], [], AGAIN_S)  # time.sleep fails under libfaketime
+        self._connection.notice_handler = self._on_notice
+        self.pid = self._connection.backend_pid
+
+    def close(self) -> None:
+        self._connection.finish()
+        self._slot.close()
+
+    def _on_notice(self, notice: Result) -> None:
+        if notice.error_field(DiagnosticField.SEVERITY) == b"LOG":
+            self.trees.append((notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1"))
+
+    def run(self, script: str, copies: Sequence[bytes] = ()) -> list[Result]:
+        """Runs our own statements. Each COPY gets the next of `copies`. Returns the results that have columns."""
+        self.send(script)
+        return [result for result in self._results(iter(copies)) if result.status == ExecStatus.TUPLES_OK]
+
+    def rows(self, query: str) -> list[list[str]]:
+        """Returns the rows of our own query. NULL becomes ""."""
+        return [[(cell or b"").decode() for cell in row] for row in cells(self.run(query)[-1])]
+
+    def send(self, script: str) -> None:
+        """Sends statements without waiting. The next call skips their results."""
+        self._begin(self._connection.send_query, script.encode())
+
+    def describe(self, sql: str) -> Result:
+        """Has PostgreSQL analyse a client's statement, and returns the types of its parameters and its columns."""
+        self._begin(self._connection.send_prepare, b"", sql.encode())
+        list(self._results())
+        self._begin(self._connection.send_describe_prepared, b"")
+        return list(self._results())[-1]
+
+    def execute(self, sql: str, params: Sequence[str | None] = (), most_bytes: int = 0) -> tuple[Cells, int]:
+        """Runs a client's statement, and returns its rows and its row count. Raises TooLarge beyond `most_bytes`."""
+        values = [None if value is None else value.encode() for value in params]
+        self._begin(self._connection.send_query_params, sql.encode(), values)
+        self._connection.set_chunked_rows_mode(ROWS_AT_ONCE)
+        rows: Cells = []
+        size = count = 0
+        with suppress(MemoryError):
+            for result in self._results():
+                some = cells(result)
+                rows += some
+                size += sum([len(cell or b"") + 8 for row in some for cell in row]) + 4 * len(some)
+                count = max(result.command_tuples or 0, len(rows))
+                if 0 < most_bytes < size:
+                    break
+            else:
+                return rows, count
+        self._connection.finish()  # this stops the statement
+        raise TooLarge(f"a result has at most {most_bytes} bytes: ask for less at once")
+
+    @property
+    def is_open(self) -> bool:
+        return _is_open(self._connection)
+
+    @property
+    def is_bloated(self) -> bool:
+        """Returns whether the server's process keeps much memory. Some of its caches never shrink, such as that of
+        time zones, so one user could leave nothing for the next."""
+        try:
+            pages = int(Path(f"/proc/{self.pid}/statm").read_bytes().split()[5])
+        except OSError:
+            return False
+        return pages * mmap.PAGESIZE > MAX_KEPT_BYTES
+
+    def _begin(self, send: object, *arguments: object) -> None:
+        try:
+            while self._connection.get_result() is not None:
+                pass
+            send(*arguments)  # type: ignore[operator]
+        except psycopg.OperationalError as error:
+            raise _lost() from error
+
+    def _results(self, copies: Iterator[bytes] | None = None) -> Iterator[Result]:
+        failure = None
+        try:
+            while (result := self._connection.get_result()) is not None:
+                if result.status == ExecStatus.COPY_IN and copies is not None:
+                    self._connection.put_copy_data(next(copies))
+                    self._connection.put_copy_end()
+                elif result.status == ExecStatus.FATAL_ERROR:
+                    if not result.error_field(DiagnosticField.SQLSTATE) and b"memory" in result.error_message:
+                        raise MemoryError  # libpq itself has none left
+                    failure = failure or result
+                else:
+                    yield result
+        except psycopg.OperationalError as error:
+            raise _lost() from error
+        if failure is not None:
+            raise _error_of(failure) if self.is_open else _lost()
+
+
+def cells(result: Result) -> Cells:
+    get, columns = result.get_value, range(result.nfields)
+    return [[get(row, column) for column in columns] for row in range(result.ntuples)]
+
+
+def string(text: str) -> str:
+    """Returns PostgreSQL's literal for a text."""
+    return "'" + text.replace("'", "''") + "'"
+
+
+def _lost() -> Lost:
+    return Lost("this node's private PostgreSQL has ended during the statement; nothing happened")
+
+
+def _error_of(result: Result) -> StoreError:
+    def field(name: DiagnosticField) -> str:
+        return (result.error_field(name) or b"").decode(errors="replace")
+
+    sqlstate, message = field(DiagnosticField.SQLSTATE), field(DiagnosticField.MESSAGE_PRIMARY)
+    detail: dict[str, object] = {name: shortened(field(code)) for name, code in _DETAILS.items() if field(code)}
+    if position := field(DiagnosticField.STATEMENT_POSITION):
+        detail["position"] = int(position)
+    if message.endswith(": File too large") and sqlstate == "XX000":
+        return TooLarge("this statement writes too many rows at once: split it into several statements")
+    if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
+        return NotSupported(
+            f"the function {denied[1]}: remove it from this statement, or from the view, CHECK or default that calls it"
+            " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/sql.md"
+        )
+    if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
+        return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
+    if message.startswith("permission denied to create temporary tables"):
+        return NotSupported("temporary objects in the schema pg_temp: use another schema, and drop them afterwards")
+    if message == "must be superuser to create a base type":
+        return NotSupported("a base type of your own: use a domain, an enum or a composite type")
+    if sqlstate == "53100":
+        return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
+    if sqlstate[:2] in ("57", "58", ""):
+        return Lost(f"this node's private PostgreSQL failed ({message}); nothing happened")
+    return _CLASSES.get(sqlstate[:2], BadRequest)(message, sqlstate=sqlstate, detail=detail)
+
+
+def _open(home: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
+    """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
+    for slot, database in [_slot(home, wanted)] if wanted else _free_slots(home):
+        connection = _connect(home, "txstore", database)
+        if b"does not exist" in connection.error_message:
+            _create(home, database)
+            connection = _connect(home, "txstore", database)
+        claimed = _claim(connection)
+        if claimed:
+            slot.truncate(1)  # `shrink_abandoned` looks for this mark
+            return slot, connection
+        why = connection.error_message.decode(errors="replace")
+        connection.finish()
+        slot.close()
+        if claimed is None:
+            raise ConnectionError(why)
+    raise ConnectionError(f"an earlier session still uses the database {wanted}")
+
+
+def shrink_abandoned(home: Path) -> None:
+    """Frees the disk space in databases that helpers have left, because one may have been killed while it was writing.
+    A database that cannot be reached yet keeps its mark for the next call."""
+    for path in home.glob("mirror*"):
+        with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
+            if slot.tell():
+                fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if _shrink(home, path.name):
+                    slot.truncate(0)
+
+
+def _shrink(home: Path, database: str) -> bool:
+    connection = _connect(home, "txstore", database, "connect_timeout=2")
+    try:
+        if not _claim(connection):
+            return b"does not exist" in connection.error_message  # the server has started again
+        return connection.exec_(b"CALL txstore_shrink(NULL)").status == ExecStatus.COMMAND_OK
+    finally:
+        connection.finish()
+
+
+def _claim(connection: pq.abc.PGconn) -> bool | None:
+    """Returns False while an earlier session uses the database, and None if the server does not answer."""
+    with suppress(psycopg.OperationalError):
+        if _is_open(connection) and (rows := cells(connection.exec_(b"CALL txstore_claim(NULL)"))):
+            return rows == [[b"t"]]
+    return None
+
+
+def _is_open(connection: pq.abc.PGconn) -> bool:
+    return connection.status == pq.ConnStatus.OK
+
+
+def _connect(home: Path, user: str, database: str, more: str = "") -> pq.abc.PGconn:
+    settings = "client_encoding=UTF8 options='' port=5432 sslmode=disable gssencmode=disable"  # whatever PG* says
+    return pq.PGconn.connect(f"host='{home}' user={user} dbname={database} {settings} {more}".encode())
+
+
+def _slot(home: Path, database: str) -> tuple[IO[str], str]:
+    slot = (home / database).open("w")
+    fcntl.flock(slot, fcntl.LOCK_EX)
+    return slot, database
+
+
+def _free_slots(home: Path) -> Iterator[tuple[IO[str], str]]:
+    """Yields locked files, each with the name of the database that belongs to it."""
+    for number in itertools.count():
+        slot = (home / f"mirror{number}").open("a")
+        try:
+            fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            slot.close()
+        else:
+            yield slot, f"mirror{number}"
+
+
+def _create(home: Path, database: str) -> None:
+    """Tries to copy the template. Nobody else may be connected to it meanwhile."""
+    with (home / "template").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        connection = _connect(home, "postgres", "template1")
+        with suppress(psycopg.OperationalError):
+            connection.exec_(f"CREATE DATABASE {database} STRATEGY file_copy".encode())
+        connection.finish()

@@ -1,0 +1,304 @@
+"""Keeps a database of the private PostgreSQL in step with the catalog.
+
+The database is only a cache. It gets an entry when a statement needs it, and loses the entry when that has changed. So
+neither the number of tables nor the history of the schema makes a statement or a start slower.
+
+*Invariants*: between two tasks every table is empty. Everything that the database holds is as the catalog says.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import NamedTuple
+
+import xxhash
+
+from nodes.postgres.connection import FIRST_USER_ID, Connection, string
+from nodes.postgres.rewriting import script_with_calls, script_with_keywords
+from nodes.sql import types
+from nodes.sql.catalog import Entries, closure
+from nodes.sql.ddl.described import name_in_catalog
+from nodes.sql.prepare import KEPT
+from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TYPE, VIEW, TableDef
+from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID
+
+LOADED_AT_ONCE = 100  # a transaction of PostgreSQL can lock only so many tables
+MOST_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
+MOST_DEAD_ENTRIES = 300
+
+_SEES_CATALOGS = re.compile(
+    r"\bpg_(?!sleep)\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description"
+)
+_CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
+
+
+class Held(NamedTuple):
+    """Describes an entry that the database holds, so that it can be dropped when the catalog no longer has it."""
+
+    digest: str
+    kind: str
+    sql_name: str
+    needs: list[str]
+
+
+class Object(NamedTuple):
+    """Describes an object of the database. `name` is as in the catalog, and `table` owns an index or a foreign key."""
+
+    kind: str
+    name: str
+    word: str
+    table: str
+
+
+Objects = dict[str, Object]  # by PostgreSQL's id
+
+
+class Mirror:
+    """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree.
+
+    `upkeep` encloses the work that serves all tasks. A mirror that `is_for_tools` never gets rows. Its catalogs leave
+    out the store's own tables, which no dump should have.
+    """
+
+    def __init__(
+        self, connection: Connection, upkeep: Callable[[], AbstractContextManager[None]], is_for_tools: bool
+    ) -> None:
+        self.connection = connection
+        self._is_for_tools = is_for_tools
+        # These kinds get their `type_id`. Dropping one costs a new connection, as each query of a tool does.
+        self._renumbered = [TYPE, DOMAIN, TABLE, VIEW] if is_for_tools else [TYPE, DOMAIN]
+        self._upkeep = upkeep
+        self._is_cleaning = False
+        self.entries = Entries()
+        self.times = DEFAULT_TIMES  # of the statement that is being analysed
+        self._held = {name: Held(*json.loads(held)) for name, held in connection.rows("TABLE txstore_held")}
+        self._objects: Objects | None = None
+        self._names: dict[tuple[str, str], str] = {}
+        self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._held.values()), MOST_DEAD_ROWS))
+        self._dead_entries = 0
+        if not is_for_tools:  # the last helper may have been killed while it was writing
+            connection.send("CALL txstore_shrink(NULL)")
+
+    # -- following the catalog
+
+    def follow(self, entries: Entries) -> bool:
+        """Drops what differs from `entries`, which must not change until the next call. Returns whether this mirror can
+        go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows it."""
+        self.entries = entries
+        stale = {name for name, held in self._held.items() if held.digest != self._digest(entries.table(name))}
+        names = sorted(self._dropped_with(stale), key=lambda name: self._held[name].kind == SEQUENCE) if stale else []
+        drops = [self._held[name] for name in names if self._held[name].kind not in (INDEX, FOREIGN_KEY)]
+        script = [f"DROP {held.kind} IF EXISTS {held.sql_name} CASCADE" for held in drops]
+        if names:
+            self._commit(
+                [f"UPDATE txstore_held SET held = jsonb_set(held, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
+            )
+            for at in range(0, len(script), LOADED_AT_ONCE):
+                self._commit(script[at : at + LOADED_AT_ONCE])
+            self._commit([f"DELETE FROM txstore_held WHERE name IN ({_list(names)})"])
+        for name in names:
+            del self._dead_rows[self._held.pop(name).sql_name]
+        return not any(each.kind in self._renumbered for each in drops)
+
+    def _dropped_with(self, stale: set[str]) -> set[str]:
+        """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
+        sequences that a table needs may be its own."""
+        held, dependents = self._held, dict[str, list[str]]()
+        for name, each in held.items():
+            for need in each.needs:
+                dependents.setdefault(need, []).append(name)
+        parts = [held[name] for name in stale if held[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE)]
+        left = [*stale, *(need for part in parts for need in part.needs[:1] if need in held)]
+        found = set[str]()
+        while left:
+            if (name := left.pop()) not in found:
+                found.add(name)
+                left += dependents.get(name, [])
+                left += [need for need in held[name].needs if need in held and held[need].kind == SEQUENCE]
+        return found
+
+    def wanted(self, words: set[str]) -> list[TableDef]:
+        """Returns the entries that a statement with these words may refer to."""
+        named = self.with_needs(self.entries.mentioned(words))
+        if self.sees_catalogs(words, named):
+            found = [entry for entry in self.entries.named.values() if not entry.builder]
+            hidden = {each.name for each in found if self._is_for_tools and each.name.startswith(KEPT)} - words
+            return [each for each in found if each.name not in hidden]
+        return named
+
+    def sees_catalogs(self, words: set[str], entries: list[TableDef]) -> bool:
+        return any(map(_SEES_CATALOGS.fullmatch, words)) or any(map(_sees_catalogs, entries))
+
+    def with_needs(self, entries: list[TableDef]) -> list[TableDef]:
+        return closure(entries, lambda entry: [*self.entries.needs(entry), *self.entries.parts(entry)])
+
+    def load(self, entries: Iterable[TableDef]) -> None:
+        """Creates the entries, after those that they need."""
+        missing: dict[str, TableDef] = {}
+
+        def add(entry: TableDef, path: tuple[str, ...]) -> None:
+            if entry.name not in path and entry.name not in missing:
+                for need in self.entries.needs(entry) if entry.name not in self._held else ():
+                    add(need, (*path, entry.name))
+                if entry.name not in self._held:
+                    missing[entry.name] = entry
+                for part in self.entries.parts(entry):
+                    add(part, (entry.name,))
+
+        for entry in entries:
+            add(entry, ())
+        listed = list(missing.values())
+        for at in range(0, len(listed), LOADED_AT_ONCE):
+            with self._upkeep():
+                self._create(listed[at : at + LOADED_AT_ONCE])
+
+    def staging(self, tables: Iterable[TableDef]) -> str:
+        """Returns the statements that create the tables' staged indexes, and loads what these need. Only the
+        transaction of a write has them, so that neither DDL nor a query of the catalogs sees them."""
+        staged = [each for table in tables for each in self.entries.staged(table)]
+        for each in staged:
+            self.load(self.entries.needs(each))
+            self._dead_entries += 1
+        return "; ".join([self._unjudged(each, each.script) for each in staged])
+
+    def _create(self, entries: list[TableDef]) -> None:
+        held = {each.name: Held(self._digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries}
+        rows = ", ".join(f"({string(name)}, {string(json.dumps(each))})" for name, each in held.items())
+        has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
+        disarm = ["CALL txstore_disarm()"] if has_checks else []
+        scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
+        self._commit([*map(self._unjudged, entries, scripts), *disarm, f"INSERT INTO txstore_held VALUES {rows}"])
+        self._held |= held
+
+    def _script(self, entry: TableDef) -> str:
+        if entry.kind not in self._renumbered:
+            return entry.script
+        procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
+        return f"{entry.script}; CALL {procedure}({string(entry.sql_name)}, {type_id(entry)})"
+
+    def _digest(self, entry: TableDef | None) -> str:
+        if entry is None:
+            return "none"
+        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{self._script(entry)}".encode())
+
+    def _unjudged(self, entry: TableDef, script: str) -> str:
+        """A domain would judge the constant arrays and records in a script again, and might refuse them by now."""
+        has_constant = "}'::" in script or ")'::" in script
+        if not has_constant or all(each.kind != DOMAIN for each in closure([entry], self.entries.needs)):
+            return script
+        return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
+
+    def _commit(self, statements: list[str]) -> None:
+        self._objects = None
+        self._dead_entries += len(statements)
+        self.connection.run(";\n".join(statements))
+
+    # -- cleaning up
+
+    def roll_back(self, filled: dict[str, int] | None = None) -> None:
+        """Ends the transaction, which has `filled` this many rows into each table, or else has changed the schema."""
+        if not self.connection.is_open:
+            return
+        self.connection.send("ROLLBACK")
+        self._dead_rows.update(filled or {})
+        self._dead_entries += 10 if filled is None else 0
+        for name in [name for name in filled or () if self._dead_rows[name] > MOST_DEAD_ROWS]:
+            del self._dead_rows[name]
+            self._dead_entries += 1
+            self.connection.send(f"CALL txstore_shrink({string(name)})")
+            self.connection.send(f"VACUUM {name}")
+            # Without statistics, PostgreSQL plans as it does for a new table.
+            self.connection.send(
+                "SELECT pg_clear_relation_stats(nspname, relname) FROM pg_class JOIN pg_namespace AS n"
+                f" ON n.oid = relnamespace WHERE pg_class.oid = {string(name)}::regclass"
+            )
+        if self._dead_entries > MOST_DEAD_ENTRIES:
+            self._dead_entries = 0
+            self._is_cleaning = True
+            self.connection.send(f"VACUUM {_CATALOGS}, txstore_held")
+
+    def finish_cleaning(self) -> None:
+        """Waits for the VACUUM that an earlier task has started."""
+        if self._is_cleaning:
+            self._is_cleaning = False
+            with self._upkeep():
+                self.connection.run("")
+
+    # -- ids
+
+    def objects(self) -> Objects:
+        if self._objects is None:
+            self._objects = self.read_objects()
+        return self._objects
+
+    def read_objects(self) -> Objects:
+        """Lists them in the order of their creation, in which new entries then get their ids."""
+        rows = self.connection.rows("TABLE txstore_objects ORDER BY id")
+        names = {id: name_in_catalog(kind, schema, word) for id, kind, schema, word, _ in rows}
+        return {
+            id: Object(kind, f"{names[owner]}/{word}" if kind == FOREIGN_KEY else names[id], word, names.get(owner, ""))
+            for id, kind, _, word, owner in rows
+        }
+
+    def entry_of(self, id: str) -> TableDef | None:
+        found = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
+        return None if found is None else self.entries.table(found.name)
+
+    def operator(self, id: str) -> str:
+        return self._name("SELECT oprname FROM pg_operator WHERE oid = ", id)
+
+    def function(self, id: str) -> str:
+        return self._name("SELECT proname FROM pg_proc WHERE oid = ", id)
+
+    def type(self, id: str) -> str:
+        """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
+        return self.result_type(id)[0]
+
+    def result_type(self, id: str) -> tuple[str, int]:
+        """Returns the `type` and the `type_id` of a `Column`."""
+        if int(id) in types.NATIVE:
+            return types.NATIVE[int(id)], 0
+        own, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
+        name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
+        if int(own) >= FIRST_TYPE_ID or 0 < int(relation) < FIRST_USER_ID:
+            lasting = int(own)
+        else:
+            lasting = type_id(entry) + int(is_array == "t") if (entry := self.entry_of(relation)) else 0
+        return f"{name}[]" if is_array == "t" else name, lasting
+
+    def is_enum(self, id: str) -> bool:
+        return self._name("SELECT count(*) FROM pg_type WHERE typtype = 'e' AND oid = ", id) == "1"
+
+    def field_types(self, type: str) -> list[str]:
+        """Returns our names of the types of a composite type's fields, or [] for another type."""
+        fields = f"pg_attribute JOIN pg_type ON typrelid = attrelid WHERE pg_type.oid = {string(type)}::regtype"
+        return [self.type(id) for (id,) in self.connection.rows(f"SELECT atttypid FROM {fields} ORDER BY attnum")]
+
+    def _name(self, query: str, id: str) -> str:
+        if (query, id) not in self._names or (query is _TYPE and int(id) >= FIRST_USER_ID):
+            self._names[query, id] = self.connection.rows(f"{query}{int(id)}")[0][0]
+        return self._names[query, id]
+
+
+_TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
+    format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
+    pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
+    WHERE given.oid = """
+
+
+def _sees_catalogs(entry: TableDef) -> bool:
+    """Returns whether a view or a default may look at objects that it does not depend on."""
+    return bool(_SEES_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
+
+
+def type_id(entry: TableDef) -> int:
+    """Returns the id by which clients know a type, or the row type of a table or a view. Its array has the next one."""
+    return FIRST_TYPE_ID + 2 * (entry.first_id or entry.id)
+
+
+def _list(names: list[str]) -> str:
+    return ", ".join(map(string, names))

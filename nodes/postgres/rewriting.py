@@ -1,0 +1,161 @@
+"""Rewrites the parts of a statement for which PostgreSQL would use its own clock or its own session.
+
+setup.sql can replace functions, but neither keywords such as CURRENT_DATE nor literals such as 'now'.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+from nodes.postgres.connection import FIRST_USER_ID, Connection, string
+from nodes.sql import text, tree
+from nodes.sql.tree import Node
+from nodes.sql.types import is_built_in
+from txstore.errors import BadRequest, StoreError
+from txstore.protocol.lexer import Token, tokens_of
+
+_TIME_WORDS = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
+_ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
+_BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
+
+_NO_TIME = "txstore "
+_TEXT, _DATE = "25", "1082"
+_TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
+    map(str, (1082, 1083, 1114, 1184, 1266, 1182, 1183, 1115, 1185, 1270, *range(3908, 3914), 4533, 4534, 4535))
+)
+_KEYWORDS = re.compile(
+    r"\b(current_(timestamp|date|time|user|role|catalog|schema)|localtime(stamp)?|(session_)?user)\b", re.I | re.ASCII
+)
+_FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then refuses to analyse it
+
+
+def with_calls(connection: Connection, given: text.Text) -> text.Text:
+    """Turns the keywords into calls. A call allows more than a keyword does, so PostgreSQL parses the text before that.
+    It also finds the keywords that are no expressions, as in `SELECT 1 user`."""
+    edits = _calls(given.sql)
+    if edits and _syntax_error_at(connection, given.sql):
+        return given  # running it reports the error
+    while edits:
+        called = text.Text(given.sql, given.kind).edited(edits)
+        if not (position := _syntax_error_at(connection, called.sql)):
+            break
+        del edits[max(0, sum(start < position for start, _ in called.shifts[0]) - 1)]
+    return given.edited(edits)
+
+
+def script_with_calls(script: str) -> str:
+    """Version 0.3.0 has left some keywords in definitions. PostgreSQL has printed these, so all are expressions."""
+    return text.Text(script, text.DDL).edited(_calls(script)).sql
+
+
+def script_with_keywords(script: str) -> str:
+    """Undoes the calls that only the mirror has, so that PostgreSQL can restore a dump."""
+    tokens, edits = tokens_of(script) if '"(' in script else [], []
+    for name, opening, following in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        word = name.word.strip('"')
+        is_call = opening.word == "(" and (following.word == ")" or following.word.isdigit())
+        if is_call and name.end == opening.start and _KEYWORDS.fullmatch(word):
+            edits.append((Token("", name.start, following.end if following.word == ")" else name.end), word))
+    return text.Text(script, text.DDL).edited(edits).sql
+
+
+def mentions_keywords(sql: str) -> bool:
+    return _KEYWORDS.search(sql) is not None
+
+
+def _calls(sql: str) -> list[tuple[Token, str]]:
+    tokens = tokens_of(sql) if mentions_keywords(sql) else []
+    words = [*(token.word for token in tokens), ""]
+    return [
+        (token, f'"{token.word}"' + ("" if words[at + 1] == "(" else "()"))
+        for at, token in enumerate(tokens)
+        if _KEYWORDS.fullmatch(token.word) and words[at - 1] not in ("as", ".")
+    ]
+
+
+def _syntax_error_at(connection: Connection, sql: str) -> int:
+    """Returns the position of the first error, or 0. Outside a transaction, the savepoint fails without harm."""
+    connection.send("SAVEPOINT parsing")
+    position = 0
+    try:
+        connection.describe(_FIRST + sql)
+    except BadRequest as error:
+        position = error.info.detail.get("position", len(_FIRST)) - len(_FIRST)
+    connection.send("ROLLBACK TO parsing; RELEASE parsing")
+    return position
+
+
+def time_literals(connection: Connection, sql: str, query: Node, clock: str) -> list[tuple[Token, str]]:
+    """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times.
+    `clock` has the statements that set the time and its zone."""
+    types: dict[int, str] = {}  # by the offset of a constant
+    for node in tree.walk(query):
+        constant, type = (
+            (node["arg"], node["resulttype"]) if node[""] == "COERCEVIAIO" else (node, node.get("consttype", ""))
+        )
+        if constant[""] == "CONST" and (type in _TIME_TYPES or int(type) >= FIRST_USER_ID):
+            types[int(constant["location"])] = type
+    if not types:
+        return []
+    suspects = [each for each in _strings(sql) if _TIME_WORDS.search(each.word) or _ESCAPED.search(each.word)]
+    literals = [(each, types[at]) for each in suspects if (at := len(sql[: each.start].encode())) in types]
+    if not literals:
+        return []
+    values = ", ".join([f"({each.word}, {type})" for each, type in literals])
+    changed = f"SELECT nullif(txstore_write_out(column1, column2), column1) FROM (VALUES {values})"
+    texts = connection.rows(f"{clock}; {changed}")
+    return [(each, string(new)) for (each, _), (new,) in zip(literals, texts, strict=True) if new]
+
+
+def ddl_time_literals(connection: Connection, sql: str) -> list[tuple[Token, str]]:
+    """Does the same for DDL, so that all its plans and pages get one time. DDL has no tree, so each word is tried."""
+    words = [
+        Token(word[0], *word.span())
+        for each in (_strings(sql) if _TIME_WORDS.search(sql) else [])
+        for word in _TIME_WORDS.finditer(sql, each.start, each.end)
+    ]
+    return [
+        (each, connection.rows(f"SELECT txstore_write_out({string(each.word)})")[0][0])
+        for each in words
+        if _has_invalid_time(connection, sql[: each.start] + _NO_TIME + sql[each.start :])
+    ]
+
+
+def _has_invalid_time(connection: Connection, ddl: str) -> bool:
+    """Only a literal fails, because without the clock a cast of such a word gives NULL."""
+    connection.send("SAVEPOINT probe; SET LOCAL txstore.now = ''")
+    try:
+        connection.execute(ddl)
+    except StoreError as error:
+        return error.info.sqlstate == "22007" and _NO_TIME in str(error)
+    finally:
+        connection.send("ROLLBACK TO probe; RELEASE probe")
+    return False
+
+
+def time_parameter(connection: Connection, type: str, value: str) -> str:
+    """Does the same for the text of a parameter, by the clock of the open transaction."""
+    if (type.startswith(("DATE", "TIME", "TS")) or not is_built_in(type)) and _TIME_WORDS.search(value):
+        return connection.rows(f"SELECT txstore_write_out({string(value)}, {string(type)})")[0][0]
+    return value
+
+
+def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> list[tuple[Token, str]]:
+    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup.sql adds `date(text)`."""
+    edits = []
+    for node in tree.walk(query):
+        if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":
+            (given,) = node["args"]
+            at = len(sql.encode()[: max(0, int(given["location"]))].decode()) if given.get("paramtype") == _TEXT else 0
+            if bare := _BARE_PARAMETER.match(sql, at):
+                edits.append((Token(bare[0], at, bare.end()), f"{bare[0]}::timestamptz"))
+    return list(dict.fromkeys(edits))
+
+
+def _strings(sql: str) -> list[Token]:
+    """Returns each string constant as one token, together with its U&, its further lines and its UESCAPE."""
+    tokens, letters = tokens_of(sql), {"u": "u", "&": "&", "uescape": "e"}
+    kinds = "".join(["'" if each.word[-1] in "'$" else letters.get(each.word, " ") for each in tokens])
+    spans = [(tokens[each.start()].start, tokens[each.end() - 1].end) for each in re.finditer("(u&)?'+(e')?", kinds)]
+    return [Token(sql[start:end], start, end) for start, end in spans]

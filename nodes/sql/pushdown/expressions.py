@@ -1,0 +1,329 @@
+"""Translates an expression of PostgreSQL's typed tree to the engine's SQL.
+
+PostgreSQL has already resolved every name, type and cast. So this module only looks up each node, and `operators.py`
+each operator and function. Whatever they do not list raises `Untranslatable`, and PostgreSQL evaluates it instead.
+
+*Invariant*: the SQL gives PostgreSQL's value or PostgreSQL's error for every row.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from nodes.sql import tree, types
+from nodes.sql.plan import Texts
+from nodes.sql.pushdown import operators
+from nodes.sql.schema import BOOLEAN, NUMERIC, TIMESTAMPTZ, TableDef, literal
+from nodes.sql.tree import Node
+from nodes.sql.values import moments, numerics
+from nodes.sql.values.functions import evaluate
+from txstore.errors import StoreError
+from txstore.protocol.requests import TimeSettings, Value
+
+MAX_DEPTH, MOST_LENGTH = 100, 100_000  # the engine limits the depth, and repeated operands could double the text
+BYTEWISE = ("0", "100", "950", "951")  # the ids of the collations that compare as the engine does
+NOTHING: Any = object()  # means "not a constant", because None is the constant NULL
+
+_QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
+_NUMBERED = re.compile(r"\?(\d+)")
+_INTERVAL = "1186"
+_BOOLEAN_TESTS = ("IS 1", "IS NOT 1", "IS 0", "IS NOT 0", "IS NULL", "IS NOT NULL")
+
+
+class Untranslatable(Exception):
+    """The engine cannot evaluate this as PostgreSQL does."""
+
+
+class Names(Protocol):
+    """Looks up the names behind the ids in a tree. `times` are the settings of its statement."""
+
+    times: TimeSettings
+
+    def operator(self, id: str) -> str: ...
+    def function(self, id: str) -> str: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Typed:
+    """Holds an expression's SQL, which needs no parentheses, and its type. `parameter` and `column` are positions, or
+    -1. Unless it `uses_row`, its value is known before any row is read."""
+
+    type: str
+    sql: str
+    constant: Value = NOTHING
+    parameter: int = -1
+    column: int = -1
+    uses_row: bool = False
+    may_fail: bool = False
+
+    @property
+    def is_source(self) -> bool:
+        """Returns whether this is a constant or a parameter, whose value has a place in the pool."""
+        return self.constant is not NOTHING or self.parameter >= 0
+
+    @property
+    def compared(self) -> str:
+        """Returns the SQL by which it is compared, sorted and grouped."""
+        if self.type not in types.NATIVE.values():
+            raise Untranslatable
+        if self.type != NUMERIC:
+            return self.sql
+        return f"pg_numeric_key({self.sql})" if self.constant is NOTHING else literal(numerics.key(self.constant))
+
+
+def constant(type: str, value: Value) -> Typed:
+    return Typed(type, literal(value), constant=value)
+
+
+def derived(type: str, sql: str, *parts: Typed, may_fail: bool = False) -> Typed:
+    """Returns an expression over `parts`. It is evaluated at once if they are all constants."""
+    if len(sql) > MOST_LENGTH:
+        raise Untranslatable
+    if parts and all(part.constant is not NOTHING for part in parts):
+        try:
+            return constant(type, evaluate(sql)[0])
+        except StoreError:
+            raise Untranslatable from None  # PostgreSQL knows whether the error counts
+    uses_row = any(part.uses_row for part in parts)
+    return Typed(type, sql, uses_row=uses_row, may_fail=may_fail or any(part.may_fail for part in parts))
+
+
+def _refuse_folding(items: Sequence[Typed], deciding: Value = None) -> None:
+    """PostgreSQL never evaluates an operand that may fail if another one, which is constant, decides the result."""
+    if any(item.may_fail for item in items) and any(item.constant == deciding for item in items):
+        raise Untranslatable
+
+
+def joined(word: str, items: Sequence[str]) -> str:
+    """Joins conditions in a balanced way, so that a long list does not exceed the engine's depth."""
+    if len(items) > 20:
+        items = [joined(word, items[: len(items) // 2]), joined(word, items[len(items) // 2 :])]
+    return items[0] if len(items) == 1 else f"({f' {word} '.join(items)})"
+
+
+def last_parameter(sql: str) -> int:
+    """Returns the highest parameter number in the text. The engine requires exactly that many values."""
+    return max((int(number) for number in _NUMBERED.findall(_QUOTED.sub("", sql))), default=0)
+
+
+def texts(sql: str) -> Texts:
+    return Texts(sql, values=last_parameter(sql))
+
+
+def conjuncts(node: Node | list[Node] | None) -> list[Node]:
+    """Splits a condition at its top-level ANDs."""
+    if isinstance(node, dict):
+        return conjuncts(node["args"]) if node[""] == "BOOLEXPR" and node["boolop"] == "and" else [node]
+    return [part for each in node or () for part in conjuncts(each)]
+
+
+class Scope:
+    """Translates expressions over the range table entry `source`, which is `table`. The transaction's time follows the
+    `parameters`; it is not available if that is -1. `special` may translate a node before the usual rules do."""
+
+    def __init__(self, names: Names, table: TableDef | None, parameters: int, source: str = "1") -> None:
+        self.names = names
+        self.times = names.times
+        self.table = table
+        self.parameters = parameters
+        self.special: Callable[[Node], Typed | None] = lambda node: None
+        self._source = source
+        self.visible = [] if table is None else table.visible
+        self._subjects: list[Typed] = []  # the operands of the enclosing `CASE x WHEN`
+        self._depth = 0
+
+    def translate(self, node: Node) -> Typed:
+        rule = _RULES.get(node[""])
+        if self._depth > MAX_DEPTH or node.get("inputcollid", "0") not in BYTEWISE:
+            raise Untranslatable
+        self._depth += 1
+        try:
+            found = self.special(node) or (rule and rule(self, node))
+        finally:
+            self._depth -= 1
+        if not found:
+            raise Untranslatable
+        return found
+
+    def equality(self, node: Node) -> tuple[Typed, list[Typed]] | None:
+        """Returns the expression over the row and its possible values, if the condition is `x = a` or `x IN (a, b)`."""
+        is_list = node[""] == "SCALARARRAYOPEXPR" and node["useOr"] == "true"
+        if not (is_list or node[""] == "OPEXPR") or self.names.operator(node["opno"]) != "=":
+            return None
+        left, right = node["args"]
+        one, others = self.translate(left), self._list(right) if is_list else [self.translate(right)]
+        if not is_list and not one.uses_row:
+            one, others = others[0], [one]
+        return (one, others) if one.uses_row and not any(other.uses_row for other in others) else None
+
+    def column_at(self, position: int) -> Typed:
+        assert self.table is not None, "only a table has columns"
+        column = self.table.columns[position]
+        return Typed(column.type, column.sql, column=position, uses_row=True)
+
+    def _column(self, node: Node) -> Typed | None:
+        is_plain = node["varlevelsup"] == node["varreturningtype"] == "0" and int(node["varattno"]) > 0
+        if not is_plain or node["varno"] != self._source or node["varcollid"] not in BYTEWISE:
+            return None
+        return self.column_at(self.visible[int(node["varattno"]) - 1])
+
+    def _constant(self, node: Node) -> Typed | None:
+        type, datum = types.NATIVE.get(int(node["consttype"]), ""), node.get("datum")
+        try:
+            return (
+                constant(type, None) if datum is None else constant(type, tree.constant(type, datum)) if type else None
+            )
+        except StoreError:
+            return None
+
+    def _parameter(self, node: Node) -> Typed | None:
+        type, number = types.NATIVE.get(int(node["paramtype"])), int(node["paramid"])
+        return Typed(type, f"?{number}", parameter=number - 1) if type and node["paramkind"] == "0" else None
+
+    def _relabel(self, node: Node) -> Typed | None:
+        item = self.translate(node["arg"])
+        is_same = types.family(item.type) == types.family(types.NATIVE.get(int(node["resulttype"]), "?"))
+        return item if is_same and node["resultcollid"] in BYTEWISE else None
+
+    def _to_text(self, node: Node) -> Typed | None:
+        is_text = types.NATIVE.get(int(node["resulttype"])) in types.TEXTS
+        return self._call("text", node["resulttype"], [node["arg"]]) if is_text else None
+
+    def _operator(self, node: Node) -> Typed | None:
+        name = self.names.operator(node["opno"])
+        if name not in operators.COMPARISONS:
+            *others, last = node["args"]
+            is_escaped = (
+                "~~" in name and last[""] == "FUNCEXPR" and self.names.function(last["funcid"]) == "like_escape"
+            )
+            return self._call(name, node["opresulttype"], others + (last["args"] if is_escaped else [last]))
+        left, right = map(self.translate, node["args"])
+        return self._compare(left, "IS NOT" if node[""] == "DISTINCTEXPR" else name, right)
+
+    def _compare(self, left: Typed, operator: str, right: Typed) -> Typed:
+        if types.family(left.type) != types.family(right.type):
+            raise Untranslatable
+        _refuse_folding((left, right))
+        return derived(BOOLEAN, f"({left.compared} {operator} {right.compared})", left, right)
+
+    def _function(self, node: Node) -> Typed | None:
+        name = self.names.function(node["funcid"])
+        if name in ("now", "current_timestamp") and self.parameters >= 0 and not node["args"]:
+            return Typed(TIMESTAMPTZ, f"?{self.parameters + 1}", parameter=self.parameters)
+        if name in ("numeric", "varchar") and node["funcformat"] == "0":
+            return None  # only a cast certainly passes a valid length
+        return self._call(name, node["funcresulttype"], node["args"] or [])
+
+    def _call(self, name: str, result: str, arguments: list[Node]) -> Typed | None:
+        items, type = [_span(each) or self.translate(each) for each in arguments], types.NATIVE.get(int(result), "")
+        constants = [item.constant for item in items]
+        template = operators.template(name, [item.type for item in items], constants, type, self.times)
+        _refuse_folding(items)
+        if template == "{0}":
+            return replace(items[0], type=type)
+        if template is None or not type:
+            return None
+        return derived(type, template.format(*[item.sql for item in items]), *items, may_fail="pg_" in template)
+
+    def _list(self, node: Node) -> list[Typed]:
+        """Returns the elements of an array. NULL, which matches nothing, may be left out of a constant."""
+        if node[""] == "ARRAYCOERCEEXPR" and node["elemexpr"][""] == "RELABELTYPE":
+            return self._list(node["arg"])
+        if node[""] == "ARRAYEXPR" and node["multidims"] == "false":
+            return [self.translate(element) for element in node["elements"] or ()]
+        datum = node.get("datum") or bytes(16)
+        type = types.NATIVE.get(int.from_bytes(datum[12:16], "little"))
+        if type is None:
+            raise Untranslatable
+        try:
+            values = tree.elements(type, datum) + ([None] if any(datum[8:12]) else [])
+        except StoreError:
+            raise Untranslatable from None
+        return [constant(type, value) for value in values]
+
+    def _in(self, node: Node) -> Typed | None:
+        word = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get((self.names.operator(node["opno"]), node["useOr"]))
+        left, items = self.translate(node["args"][0]), self._list(node["args"][1])
+        if word is None or any(types.family(item.type) != types.family(left.type) for item in items):
+            return None
+        return derived(
+            BOOLEAN, f"({left.compared} {word} ({', '.join([item.compared for item in items])}))", left, *items
+        )
+
+    def _boolean(self, node: Node) -> Typed:
+        items = [self.translate(argument) for argument in node["args"]]
+        if node["boolop"] == "not":
+            return derived(BOOLEAN, f"(NOT {items[0].sql})", *items)
+        decides = int(node["boolop"] == "or")
+        _refuse_folding(items, decides)
+        if any(item.may_fail for item in items[1:]):  # PostgreSQL stops at the first operand that decides
+            firsts = "".join(f" WHEN {item.sql} = {decides} THEN {decides}" for item in items[:-1])
+            rest = joined(node["boolop"].upper(), [item.sql for item in items])
+            return derived(BOOLEAN, f"(CASE{firsts} ELSE {rest} END)", *items)
+        return derived(BOOLEAN, joined(node["boolop"].upper(), [item.sql for item in items]), *items)
+
+    def _test(self, node: Node) -> Typed | None:
+        item = self.translate(node["arg"])
+        if node[""] == "BOOLEANTEST":
+            return derived(BOOLEAN, f"({item.sql} {_BOOLEAN_TESTS[int(node['booltesttype'])]})", item)
+        test = "IS NULL" if node["nulltesttype"] == "0" else "IS NOT NULL"
+        return derived(BOOLEAN, f"({item.sql} {test})", item) if node["argisrow"] == "false" else None
+
+    def _case(self, node: Node) -> Typed | None:
+        self._subjects += [self.translate(node["arg"])] if node["arg"] else []
+        items = [self.translate(when[part]) for when in node["args"] for part in ("expr", "result")]
+        if node["arg"]:
+            self._subjects.pop()
+        whens = "".join(f" WHEN {test.sql} THEN {then.sql}" for test, then in zip(items[::2], items[1::2], strict=True))
+        otherwise, type = self.translate(node["defresult"]), types.NATIVE.get(int(node["casetype"]))
+        return derived(type, f"(CASE{whens} ELSE {otherwise.sql} END)", *items, otherwise) if type else None
+
+    def _coalesce(self, node: Node) -> Typed | None:
+        items, type = [self.translate(each) for each in node["args"]], types.NATIVE.get(int(node["coalescetype"]))
+        is_usable = len(items) < MAX_DEPTH
+        return (
+            derived(type, f"coalesce({', '.join([i.sql for i in items])}, NULL)", *items)
+            if type and is_usable
+            else None
+        )
+
+    def _nullif(self, node: Node) -> Typed:
+        left, right = map(self.translate, node["args"])
+        sql = f"(CASE WHEN {self._compare(left, '=', right).sql} THEN NULL ELSE {left.sql} END)"
+        return derived(left.type, sql, left, right)
+
+
+def _span(node: Node) -> Typed | None:
+    """Returns a constant interval without months, which can be added to a time."""
+    if node.get("consttype") != _INTERVAL or "datum" not in node:
+        return None
+    micros, days, months = struct.unpack("<qii", node["datum"])
+    return (
+        None
+        if months or abs(days) + abs(micros) / moments.DAY > 1e6
+        else Typed(operators.SPAN, literal(micros + days * moments.DAY), constant=(days, micros))
+    )
+
+
+_RULES: dict[str, Callable[[Scope, Node], Typed | None]] = {
+    "VAR": Scope._column,
+    "CONST": Scope._constant,
+    "PARAM": Scope._parameter,
+    "RELABELTYPE": Scope._relabel,
+    "COERCEVIAIO": Scope._to_text,
+    "OPEXPR": Scope._operator,
+    "DISTINCTEXPR": Scope._operator,
+    "FUNCEXPR": Scope._function,
+    "SCALARARRAYOPEXPR": Scope._in,
+    "BOOLEXPR": Scope._boolean,
+    "NULLTEST": Scope._test,
+    "BOOLEANTEST": Scope._test,
+    "CASEEXPR": Scope._case,
+    "CASETESTEXPR": lambda scope, node: scope._subjects[-1] if scope._subjects else None,
+    "COALESCEEXPR": Scope._coalesce,
+    "NULLIFEXPR": Scope._nullif,
+}

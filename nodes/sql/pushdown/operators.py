@@ -1,0 +1,156 @@
+"""Lists the operators, functions, casts and aggregates that the shards evaluate themselves.
+
+Each is found by its name in PostgreSQL and the families of its argument types. `{0}` and `{1}` stand for the arguments.
+A function that begins with `pg_` is one of ours (nodes/sql/values/), and may raise PostgreSQL's error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from nodes.sql.schema import (
+    BIGINT,
+    BOOLEAN,
+    BYTEA,
+    DATE,
+    DOUBLE,
+    INT,
+    NUMERIC,
+    REAL,
+    TEXT,
+    TIMESTAMP,
+    TIMESTAMPTZ,
+    UUID,
+    literal,
+)
+from nodes.sql.types import BITS, INTEGERS, MOMENTS, family
+from nodes.sql.values.moments import DAY, INFINITE
+from txstore.protocol.requests import TimeSettings
+
+COMPARISONS = ("=", "<>", "<", "<=", ">", ">=")
+SPAN = "span"  # the type of a constant interval without months, which is a pair of days and microseconds
+
+_ARITHMETIC = {"+": "add", "-": "subtract", "*": "multiply", "/": "divide"}
+_UNITS = {"second": 1_000_000, "minute": 60_000_000, "hour": 3_600_000_000, "day": DAY}
+_SAME, _AS_TEXT = "{0}", "CAST({0} AS TEXT)"
+
+
+def _floor(unit: int) -> str:
+    rounded = f"{{0}} - ({{0}} % {unit} + {unit}) % {unit}"
+    return f"(CASE WHEN abs({{0}}) = {INFINITE['infinity']} THEN {{0}} ELSE {rounded} END)"
+
+
+_INTEGER_RESULTS: dict[tuple[str, ...], str] = {  # the result's type adds a check of the range
+    **{(sign, BIGINT, BIGINT): f"{{0}} {sign} {{1}}" for sign in "+-*"},
+    ("/", BIGINT, BIGINT): "pg_divide({0}, {1})",
+    **{(name, BIGINT, BIGINT): "pg_modulo({0}, {1})" for name in ("%", "mod")},
+    ("-", BIGINT): "-{0}",
+    ("abs", BIGINT): "pg_absolute({0})",
+    **{(name, BIGINT): "{0}" for name in ("int2", "int4")},
+}
+_TEMPLATES: dict[tuple[str, ...], str] = {
+    **{(sign, DOUBLE, DOUBLE): f"pg_double_{name}({{0}}, {{1}})" for sign, name in _ARITHMETIC.items()},
+    **{(sign, NUMERIC, NUMERIC): f"pg_numeric_{name}({{0}}, {{1}})" for sign, name in _ARITHMETIC.items()},
+    **{(name, NUMERIC, NUMERIC): "pg_numeric_modulo({0}, {1})" for name in ("%", "mod")},
+    ("-", DOUBLE): "pg_double_negate({0})",
+    ("-", NUMERIC): "pg_numeric_negate({0})",
+    ("abs", DOUBLE): "pg_double_absolute({0})",
+    ("abs", NUMERIC): "pg_numeric_absolute({0})",
+    **{("||", *pair): "({0} || {1})" for pair in ((TEXT, TEXT), (TEXT, BIGINT), (BIGINT, TEXT))},
+    ("||", BYTEA, BYTEA): "pg_bytes_joined({0}, {1})",
+    ("~~", TEXT, TEXT): "pg_like({0}, {1}, '\\')",
+    ("!~~", TEXT, TEXT): "(NOT pg_like({0}, {1}, '\\'))",
+    ("~~", TEXT, TEXT, TEXT): "pg_like({0}, {1}, {2})",
+    ("!~~", TEXT, TEXT, TEXT): "(NOT pg_like({0}, {1}, {2}))",
+    **{(name, type): "length({0})" for name in ("length", "char_length") for type in (TEXT, BYTEA)},
+    ("lower", TEXT): "lower({0})",
+    ("upper", TEXT): "upper({0})",
+    **{(name, TEXT, BIGINT): "pg_substring_from({0}, {1})" for name in ("substr", "substring")},
+    **{(name, TEXT, BIGINT, BIGINT): "pg_substring({0}, {1}, {2})" for name in ("substr", "substring")},
+    **{("+", type, SPAN): "pg_moment_shifted({0}, {1})" for type in MOMENTS},
+    **{("-", type, SPAN): "pg_moment_shifted({0}, -{1})" for type in MOMENTS},
+    # Casts have the name of their result type.
+    ("int8", BIGINT): _SAME,
+    ("int4", BOOLEAN): _SAME,
+    ("bool", BIGINT): "({0} <> 0)",
+    **{(name, type): f"pg_{word}_to_{name}({{0}})" for name in ("int4", "int8")
+       for type, word in ((DOUBLE, "double"), (NUMERIC, "numeric"))},
+    ("float8", BIGINT): "CAST({0} AS REAL)",
+    ("float8", NUMERIC): "pg_text_to_double({0})",
+    ("numeric", BIGINT): _AS_TEXT,
+    ("numeric", DOUBLE): "pg_double_to_numeric({0})",
+    ("text", BIGINT): _AS_TEXT,
+    **{("text", type): "({0} || '')" for type in (NUMERIC, UUID)},
+    ("text", DOUBLE): "pg_double_to_text({0})",
+    ("text", TIMESTAMPTZ): "pg_moment_to_text({0})",
+    ("varchar", TEXT, BIGINT, BOOLEAN): "pg_varchar({0}, {1} - 4, {2})",
+    ("numeric", NUMERIC, BIGINT): "pg_numeric_fit({0}, ({1} - 4) >> 16, (({1} + 1020) & 2047) - 1024)",
+    **{("date", type): _floor(DAY) for type in (TIMESTAMP, TIMESTAMPTZ)},
+    **{(name, type): _SAME for name in ("timestamp", "timestamptz") for type in (DATE, TIMESTAMP, TIMESTAMPTZ)},
+}  # fmt: skip
+
+
+def template(name: str, types: Sequence[str], constants: Sequence[Any], result: str, times: TimeSettings) -> str | None:
+    """Returns the SQL of a call, or None if the shards cannot evaluate it."""
+    key = (name, *map(family, types))
+    if REAL in types or result == REAL or (key == ("text", TIMESTAMPTZ) and not times.shows_iso_dates):
+        return None
+    if times.zone and TIMESTAMPTZ in (*types, result):
+        return _in_zone(key, constants, literal(times.zone))
+    if key == ("int4", BIGINT) and types[0] != BIGINT:
+        return _SAME
+    if key in _INTEGER_RESULTS and result in INTEGERS:
+        return f"pg_int{BITS[result] // 8}({_INTEGER_RESULTS[key]})"
+    if name == "date_trunc" and len(types) == 2 and types[1] in MOMENTS and constants[0] in _UNITS:
+        return _floor(_UNITS[constants[0]]).replace("{0}", "{1}")
+    return _TEMPLATES.get(key)
+
+
+def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str | None:
+    local = f"pg_to_local({{0}}, {zone})"
+    day = _floor(DAY).replace("{0}", local)
+    if key in (("+", TIMESTAMPTZ, SPAN), ("-", TIMESTAMPTZ, SPAN)):  # a day may have 23 or 25 hours
+        days, rest = (each if key[0] == "+" else -each for each in constants[1])
+        moment = f"pg_from_local(pg_moment_shifted({local}, {days * DAY}), {zone})" if days else "{0}"
+        return f"pg_moment_shifted({moment}, {rest})"
+    if key == ("date_trunc", TEXT, TIMESTAMPTZ) and constants[0] == "day":
+        return f"pg_from_local({day}, {zone})".replace("{0}", "{1}")
+    casts: dict[tuple[str, ...], str] = {
+        ("text", TIMESTAMPTZ): f"pg_local_text({{0}}, {zone})",
+        ("date", TIMESTAMPTZ): day,
+        ("timestamp", TIMESTAMPTZ): local,
+        **{("timestamptz", type): f"pg_from_local({{0}}, {zone})" for type in (DATE, TIMESTAMP)},
+    }
+    return casts.get(key)
+
+
+def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:
+    """Returns an aggregate's SQL over all rows, the partial aggregates of a shard, and the SQL that merges these."""
+    if name == "count":
+        return "count({0})", ["count({0})"], "coalesce(sum({0}), 0)"
+    if name in ("min", "max"):
+        call = f"pg_numeric_{name}({{0}})" if type == NUMERIC else f"{name}({{0}})"
+        return call, [call], call
+    if name not in ("sum", "avg") or type == REAL or family(type) not in (BIGINT, NUMERIC, DOUBLE):
+        return None
+    whole, partials, merged = _sum(type, name == "avg")
+    if name == "sum":
+        return whole, partials, merged
+    divide = "pg_double_divide" if type == DOUBLE else "pg_average"
+    return (
+        f"{divide}({whole}, count({{0}}))",
+        [*partials, "count({0})"],
+        f"{divide}({merged}, sum({{{len(partials)}}}))",
+    )
+
+
+def _sum(type: str, is_averaged: bool) -> tuple[str, list[str], str]:
+    if type == BIGINT:  # the exact sum adds the upper and the lower 32 bits separately
+        halves = ["sum({0} >> 32)", "sum({0} & 4294967295)"]
+        return f"pg_exact_sum({', '.join(halves)})", halves, "pg_exact_sum(sum({0}), sum({1}))"
+    if type == DOUBLE:
+        purpose = "_to_average" if is_averaged else ""
+        return f"pg_double_sum{purpose}({{0}})", ["pg_double_parts({0})"], f"pg_double_total{purpose}({{0}})"
+    call = "sum({0})" if family(type) == family(INT) else "pg_numeric_sum({0})"
+    return call, [call], call

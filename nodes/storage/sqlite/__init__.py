@@ -1,0 +1,1 @@
+"""Stores the state of each replica in a SQLite file. Start reading at engine.py."""

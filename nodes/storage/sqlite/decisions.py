@@ -1,0 +1,89 @@
+"""Stores a coordinator group's decisions, unacknowledged commits, client keys and marks.
+
+nodes/core/txn/decisions.py writes in batches to keep decisions cheap. Newer entries are only in the log and in memory.
+
+*Invariants*: a batch advances the applied slot past all its entries. See also store.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from nodes.core.engine import HomeMarks
+from nodes.storage.sqlite.store import SqliteStore
+from txstore.protocol import ids
+
+_TABLES = """
+CREATE TABLE decision (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+CREATE TABLE undone (txn BLOB PRIMARY KEY) STRICT, WITHOUT ROWID;
+CREATE TABLE client_key (key BLOB PRIMARY KEY, date INTEGER NOT NULL, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+CREATE INDEX client_key_date ON client_key (date);
+CREATE TABLE marks (one INTEGER PRIMARY KEY CHECK (one = 1), reserved INTEGER NOT NULL, forgotten INTEGER NOT NULL)
+    STRICT, WITHOUT ROWID;
+INSERT INTO marks VALUES (1, 0, 0);
+"""
+
+
+class SqliteDecisions(SqliteStore):
+    """Implements `Decisions` (nodes/core/engine.py) with one SQLite file, or in memory if `path` is None."""
+
+    def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
+        super().__init__(path, _TABLES, clock)
+
+    def marks(self) -> HomeMarks:
+        ((reserved, forgotten),) = self._main.read("SELECT reserved, forgotten FROM marks")
+        return HomeMarks(reserved, forgotten)
+
+    def undone(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the id and record of each unacknowledged commit, ordered by id."""
+        sql = "SELECT txn, record FROM undone JOIN decision USING (txn) ORDER BY txn"
+        return iter(self._main.read(sql))
+
+    def decision(self, txn: bytes) -> bytes | None:
+        for (record,) in self._main.read("SELECT record FROM decision WHERE txn = ?", (txn,)):
+            return bytes(record)
+        return None
+
+    def decisions_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+        return self._records_before("decision", txn)
+
+    def newest(self) -> int:
+        ((txn,),) = self._main.read("SELECT max(txn) FROM decision")
+        ((date,),) = self._main.read("SELECT max(date) FROM client_key")
+        return max(ids.time_of(txn or b""), date or 0)
+
+    def put(
+        self, decided: Iterable[tuple[bytes, bytes]], begun: Iterable[bytes], done: Iterable[bytes], marks: HomeMarks
+    ) -> None:
+        """Writes new decisions. `begun` lists the unacknowledged ones, and `done` older ones now acknowledged."""
+        self._many("INSERT INTO decision VALUES (?, ?)", decided)
+        self._many("INSERT INTO undone VALUES (?)", ((txn,) for txn in begun))
+        self._many("DELETE FROM undone WHERE txn = ?", ((txn,) for txn in done))
+        self._apply("UPDATE marks SET reserved = ?, forgotten = ?", (marks.reserved, marks.forgotten))
+
+    def key(self, key: bytes) -> bytes | None:
+        for (record,) in self._main.read("SELECT record FROM client_key WHERE key = ?", (key,)):
+            return bytes(record)
+        return None
+
+    def put_keys(self, records: Iterable[tuple[bytes, int, bytes]]) -> None:
+        self._many("INSERT OR REPLACE INTO client_key VALUES (?, ?, ?)", records)
+
+    def forget(self, most: int) -> bool:
+        forgotten = self.marks().forgotten
+        bound = (forgotten + 1).to_bytes(8, "big")  # ids begin with their time
+        decisions = "SELECT txn FROM decision WHERE txn < ? ORDER BY txn LIMIT ?"
+        keys = "SELECT key FROM client_key WHERE date <= ? ORDER BY date LIMIT ?"
+        try:
+            self.begin()
+            self._apply(f"DELETE FROM decision WHERE txn IN ({decisions})", (bound, most))
+            removed = self._main.db.changes()
+            self._apply(f"DELETE FROM client_key WHERE key IN ({keys})", (forgotten, most))
+            removed = max(removed, self._main.db.changes())
+            self.commit()
+        except BaseException:
+            self.rollback()
+            raise
+        return removed >= most

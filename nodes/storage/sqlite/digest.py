@@ -1,0 +1,63 @@
+"""Computes a digest of rows as of a timestamp, so that replicas can be compared.
+
+Current and historical versions are hashed in key order, each with its `_ts`. A table that is not laid out counts as
+empty, because replicas lay out tables at different times.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+
+import msgspec
+
+from nodes.core.digests import Digest, TablePart
+from nodes.sql.schema import quote
+from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.spills import seen_at
+from txstore.errors import SnapshotTooOld
+
+PART_ROWS, PART_BYTES = 2_000, 1 << 20  # measured: 5 ms of a helper's CPU time
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def digest_at(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) -> Digest:
+    """Returns the digest of up to PART_ROWS rows. Raises SnapshotTooOld below the horizon, or apsw.Error."""
+    connection.execute("BEGIN")
+    try:
+        ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")
+        if ts < horizon:
+            raise SnapshotTooOld(f"the snapshot at {ts} is too old: history is kept from {horizon} on")
+        return _digest(connection, tables, ts)
+    finally:
+        connection.execute("ROLLBACK")
+
+
+def _digest(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) -> Digest:
+    found, rows, size = hashlib.blake2b(digest_size=16), 0, 0
+    for index, table in enumerate(tables):
+        if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
+            continue
+        width, at = len(table.keys), seen_at(connection, table.table, ts)
+        for row in connection.execute(_rows_of(table), (at, PART_ROWS - rows, *table.after)):
+            encoded = _encode((table.table, row))
+            found.update(encoded)
+            rows, size = rows + 1, size + len(encoded)
+            if rows >= PART_ROWS or size >= PART_BYTES:
+                return Digest(found.digest(), index, tuple(row[:width]))
+    return Digest(found.digest(), len(tables))
+
+
+def _rows_of(table: TablePart) -> str:
+    """Returns a query whose rows begin with their key. It takes the timestamp, a row limit, and `table.after`."""
+    keys = ", ".join(map(quote, table.keys))
+    listed = ", ".join([keys, "_ts", *map(quote, table.columns)])
+    marks = ", ".join(f"?{number + 3}" for number in range(len(table.after)))
+    behind = f" AND ({keys}) > ({marks})" if marks else ""
+    order = ", ".join(str(number + 1) for number in range(len(table.keys)))
+    return (
+        f"SELECT {listed} FROM {quote(table.physical)} WHERE _ts <= ?1{behind} UNION ALL "
+        f"SELECT {listed} FROM {quote(table.physical + '__history')} WHERE _ts <= ?1 AND ?1 < _end{behind} "
+        f"ORDER BY {order} LIMIT ?2"
+    )

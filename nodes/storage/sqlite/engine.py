@@ -1,0 +1,388 @@
+"""Implements `Engine` with one SQLite database per shard replica, through apsw (docs/architecture/4-engine.md).
+
+One connection both applies and evaluates, so its page cache stays warm. A second one serves snapshot reads of a file.
+Statements that exceed their budget run in a helper process, on a view of the same file (view.py).
+
+All evaluations between two applies share one local transaction that never commits, which keeps their pages cached.
+(Measured: an UPDATE by key takes 3 us this way, and 9 us in its own transaction.) That transaction also ends after DDL,
+which makes SQLite prepare every statement again, and after CHANGES_TOGETHER rows: rolled-back pages count as dirty, and
+once they fill the cache SQLite writes and syncs at every step. Each evaluation releases its own savepoint, because
+rolling back to a lasting savepoint rewrites every page changed since its creation (20 us).
+
+*Invariants*: every evaluation is rolled back. See also nodes/core/engine.py and store.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+
+import apsw
+
+from nodes.core.digests import Digest, TablePart
+from nodes.core.engine import Evaluation, Marks, Spilled
+from nodes.sql.patience import TakesLong
+from nodes.sql.schema import Ddl, Fragment, Image, Lifetime, ShardRows, Since, TableDef
+from nodes.storage.images import Change, net_images
+from nodes.storage.sqlite import catalog, empty, spills
+from nodes.storage.sqlite import tables as sqlite_tables
+from nodes.storage.sqlite.connection import SqliteConnection, open_file
+from nodes.storage.sqlite.digest import digest_at
+from nodes.storage.sqlite.errors import BROKEN, FAULTS, describe, failure
+from nodes.storage.sqlite.feed import FeedReader
+from nodes.storage.sqlite.install import install, stage
+from nodes.storage.sqlite.sandbox import NOTHING
+from nodes.storage.sqlite.store import SqliteStore
+from nodes.storage.sqlite.tables import SqliteTables
+from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
+
+MAX_IMAGES = 10_000
+CHANGES_TOGETHER = 256  # rows; each may touch a few of the thousand pages that the cache holds
+
+_ENGINE_TABLES = """
+CREATE TABLE engine_prepared (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+CREATE TABLE engine_outcome (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+CREATE TABLE engine_home_outcome (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+CREATE TABLE engine_marks (one INTEGER PRIMARY KEY CHECK (one = 1), late INTEGER NOT NULL, home INTEGER NOT NULL,
+    horizon INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+INSERT INTO engine_marks VALUES (1, 0, 0, 0);
+"""
+_OUTCOMES = {False: "engine_outcome", True: "engine_home_outcome"}
+_PUT_OUTCOME = {home: f"INSERT OR REPLACE INTO {table} VALUES (?, ?)" for home, table in _OUTCOMES.items()}
+_OUTCOME = {home: f"SELECT record FROM {table} WHERE txn = ?" for home, table in _OUTCOMES.items()}
+
+
+READS_SCHEMA = "SELECT horizon FROM engine_marks"
+"""After a schema change, a connection's next statement parses the whole schema, which is slow with wide tables. This
+statement runs before a time budget starts, because an interrupted parse would have to start over."""
+
+
+class SqliteEngine(SqliteStore):
+    """Keeps a shard in one SQLite file, or in memory if `path` is None. Raises Corrupt for a file of another format.
+
+    `clock` measures evaluation budgets in seconds. It uses CPU time, so a busy machine does not count against them.
+    """
+
+    def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
+        self._reader: SqliteConnection | None = None  # opened by the first read
+        self._changes: list[Change] = []
+        self._touched = 0  # rows changed in the evaluations' current local transaction
+        super().__init__(path, sqlite_tables.DDL + _ENGINE_TABLES, clock)
+
+    def _load(self) -> None:
+        super()._load()
+        self._tables = SqliteTables(self._main)
+        ((late, home, horizon),) = self._main.read("SELECT late, home, horizon FROM engine_marks")
+        self._marks = Marks(late, home, horizon, self._largest_ts)
+        self._committed = self._marks
+
+    # -- catalog
+    @property
+    def catalog_version(self) -> int:
+        return self._tables.version
+
+    def table(self, table: int) -> TableDef | None:
+        layout = self._tables.layouts.get(table)
+        return layout.table if layout else None
+
+    def tables(self) -> list[TableDef]:
+        return [self._tables.layouts[table].table for table in sorted(self._tables.layouts)]
+
+    def table_named(self, name: str) -> TableDef | None:
+        return self._tables.named.get(name)
+
+    def tables_at(self, ts: int) -> list[TableDef]:
+        return catalog.tables_at(self._main, ts, {(each.id, each.version): each for each in self.tables()})
+
+    def lifetimes(self) -> list[Lifetime]:
+        return self._tables.lifetimes()
+
+    def defined_at(self, table: int) -> int:
+        return self._tables.defined_at(table)
+
+    def check_version(self, table: int, version: int, ts: int) -> bool:
+        if ts < self._marks.horizon and not self._tables.defined_at(table):
+            raise SnapshotTooOld(f"the snapshot at {ts} is too old: its table is no longer kept; read at a later time")
+        return self._tables.check_version(table, version, ts)
+
+    # -- apply
+    def commit(self) -> None:
+        super().commit()
+        self._committed = self._marks
+        self._tables.keep()
+
+    def rollback(self) -> None:
+        super().rollback()
+        self._marks = self._committed
+        self._tables.restore()
+
+    def install(self, images: Sequence[Image], commit_ts: int) -> None:
+        assert self._applying, "images are installed between begin and commit"
+        try:
+            self._tables.expect(images)
+            install(self._main, self._tables.layouts, images, commit_ts)
+        except ReplicaStopped as refused:
+            self._failed = str(refused)
+            raise
+        except apsw.Error as error:
+            raise self._fail(error) from error
+
+    def define(self, ddl: Ddl, commit_ts: int) -> None:
+        """Raises ReplicaStopped if the DDL does not match the existing tables or SQLite refuses it."""
+        assert self._applying, "tables are defined between begin and commit"
+        try:
+            self._tables.define(ddl, commit_ts)
+        except (apsw.Error, ReplicaStopped) as error:
+            raise self._fail(error) from error
+
+    def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None:
+        self._many("INSERT OR REPLACE INTO engine_prepared VALUES (?, ?)", records)
+
+    def drop_prepared(self, txns: Iterable[bytes]) -> None:
+        self._many("DELETE FROM engine_prepared WHERE txn = ?", ((txn,) for txn in txns))
+
+    def prepared(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yields all prepared transactions, ordered by id."""
+        return iter(self._main.read("SELECT txn, record FROM engine_prepared ORDER BY txn"))
+
+    def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], at_home: bool) -> None:
+        """Replaces existing records. The state machine ensures that only the first outcome counts."""
+        self._many(_PUT_OUTCOME[at_home], records)
+
+    def outcome(self, txn: bytes, at_home: bool) -> bytes | None:
+        for (record,) in self._main.read(_OUTCOME[at_home], (txn,)):
+            return bytes(record)
+        return None
+
+    def home_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+        return self._records_before(_OUTCOMES[True], txn)
+
+    def newest_outcome(self) -> bytes:
+        union = " UNION ALL ".join(f"SELECT max(txn) AS txn FROM {table}" for table in _OUTCOMES.values())
+        ((newest,),) = self._main.read(f"SELECT max(txn) FROM ({union})")
+        return bytes(newest or b"")
+
+    @property
+    def marks(self) -> Marks:
+        return self._marks
+
+    def set_marks(self, marks: Marks) -> None:
+        assert self._applying, "marks are moved between begin and commit"
+        seldom = (marks.late, marks.home, marks.horizon)
+        if seldom != (self._marks.late, self._marks.home, self._marks.horizon):
+            self._apply("UPDATE engine_marks SET late = ?, home = ?, horizon = ?", seldom)
+        self._newest_ts = marks.largest_ts  # written with the applied slot
+        self._marks = marks
+
+    # -- spills
+    def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
+        self.install(images, ts)
+        layout = self._tables.layouts[images[0].table]
+        self._step(lambda: spills.hide(self._main, layout, txn, number, images, ts))
+
+    def unspill(self, txn: bytes, number: int) -> None:
+        self._step(lambda: spills.undo(self._main, self._tables.layouts, txn, number))
+
+    def reveal(self, txn: bytes, commit_ts: int) -> None:
+        self._step(lambda: spills.reveal(self._main, txn, commit_ts))
+
+    def spilled(self) -> dict[bytes, Spilled]:
+        return spills.spilled(self._main)
+
+    def _step(self, step: Callable[[], None]) -> None:
+        assert self._applying, "spills are written between begin and commit"
+        try:
+            step()
+        except (apsw.Error, ReplicaStopped) as error:
+            raise self._fail(error) from error
+
+    # -- forget
+    def forget(self, most: int) -> bool:
+        """Deletes only data below the marks, so no reader can observe when that happens."""
+        assert not self._applying, "nothing is forgotten between begin and commit"
+        left = most
+        try:
+            self.begin()
+            for sql, bound in self._forgotten():
+                if left > 0:
+                    self._apply(sql, (bound, left))
+                    left -= self._main.db.changes()
+            is_more = left <= 0 or self._forget_rows(left)
+            self.commit()
+        except BaseException:
+            self.rollback()
+            raise
+        return is_more
+
+    def _forget_rows(self, most: int) -> bool:
+        try:
+            horizon = self._marks.horizon
+            return self._tables.forget(horizon, most) or spills.forget(self._main, horizon)
+        except apsw.Error as error:
+            raise self._fail(error) from error
+
+    def _forgotten(self) -> Iterator[tuple[str, bytes]]:
+        """Yields each DELETE for expired outcomes with its id bound. Its second parameter is a row limit."""
+        marks = self._marks
+        for at_home, table in _OUTCOMES.items():
+            oldest_kept = (marks.home if at_home else marks.late) + 1  # ids begin with their time
+            chosen = f"SELECT txn FROM {table} WHERE txn < ? ORDER BY txn LIMIT ?"
+            yield f"DELETE FROM {table} WHERE txn IN ({chosen})", oldest_kept.to_bytes(8, "big")
+
+    # -- evaluate
+    def evaluate(
+        self, fragments: Sequence[Fragment], earlier: Sequence[Image] = (), budget_ms: float = 0
+    ) -> Evaluation:
+        """Raises ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent."""
+        assert not self._applying, "nothing is evaluated between begin and commit"
+        main, changes = self._main, self._changes
+        statement, rows = -1, []
+        try:
+            self._lay_out(fragments, earlier)
+            if not main.db.in_transaction:
+                main.execute("BEGIN")
+                list(main.execute(READS_SCHEMA))
+                self._touched = 0
+            main.execute("SAVEPOINT evaluation")
+            if earlier:
+                stage(main, self._tables.layouts, earlier)
+            main.patience.begin(budget_ms)
+            main.db.preupdate_hook(self._on_change)
+            for fragment in fragments:
+                statement = fragment.statement
+                rows.append(self._run(fragment))
+            return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, earlier))
+        except BROKEN as error:
+            self.rollback()  # the savepoint may no longer exist
+            raise failure(error, self.path) from error
+        except FAULTS as error:
+            return Evaluation([], [], describe(error, self._tables.by_name, statement))
+        finally:
+            main.db.preupdate_hook(None)
+            self._touched += len(changes) + len(earlier)
+            changes.clear()
+            main.patience.end()
+            main.sandbox.open()
+            self._end_evaluation()
+
+    def _lay_out(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> None:
+        """Creates the SQLite tables that an evaluation needs. This applies no entry, so it commits on its own."""
+        if missing := self._tables.not_laid_out(fragments, earlier):
+            self._roll_back()
+            self._main.execute("BEGIN IMMEDIATE")
+            self._tables.lay_out(missing)
+            self._main.execute("COMMIT")
+            self._tables.keep()
+
+    def _end_evaluation(self) -> None:
+        """Undoes the evaluation. Some errors have already rolled back the whole local transaction."""
+        if self._touched >= CHANGES_TOGETHER:
+            self._roll_back()
+        elif self._main.db.in_transaction:
+            self._main.execute("ROLLBACK TO evaluation; RELEASE evaluation")
+
+    def _on_change(self, change: apsw.PreUpdate) -> None:
+        self._changes.append((change.table_name, change.old, change.new))
+
+    def _run(self, fragment: Fragment) -> ShardRows:
+        """Runs one fragment of an evaluation. Raises one of FAULTS if the statement fails."""
+        if fragment.ddl is not None:
+            self._main.db.preupdate_hook(None)  # changes to SQLite's own tables must not become images
+            if self._tables.attempt(fragment.ddl):
+                self._touched = CHANGES_TOGETHER
+            self._main.db.preupdate_hook(self._on_change)
+        if not fragment.sql:
+            return ShardRows([], 0)
+        if fragment.writes:
+            rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
+            count = self._main.db.changes()
+        else:
+            rows = self._main.run(fragment.sql, fragment.params, NOTHING)
+            count = len(rows)
+        check_counts(fragment, count, self._changes)
+        if self._main.patience.is_over():
+            raise TakesLong
+        return ShardRows(rows, count)
+
+    # -- read
+    def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
+        """An in-memory engine has only one connection, so it must not read between `begin` and `commit`."""
+        if self.path is None:
+            assert not self._applying, "an in-memory engine cannot read between begin and commit"
+            self._roll_back()  # ends the evaluations' transaction on the shared connection
+        try:
+            if self._reader is None:
+                self._reader = self._main if self.path is None else open_file(self.path, self._clock, reader=True)
+            return read_at(self._reader, fragment, ts, self._tables.is_laid_out, budget_ms)
+        except BROKEN as error:
+            raise failure(error, self.path) from error
+        except FAULTS as error:
+            raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
+
+    def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
+        """Uses the main connection. Only the simulator calls this, because it has no helper processes."""
+        assert not self._applying, "nothing is read between begin and commit"
+        self._roll_back()
+        try:
+            return digest_at(self._main, tables, ts)
+        except BROKEN as error:
+            raise failure(error, self.path) from error
+
+    def close(self) -> None:
+        """Closes all connections. Closing the last one checkpoints the WAL."""
+        if self._reader is not None and self._reader is not self._main:
+            self._reader.close()
+        super().close()
+
+
+def read_at(
+    connection: SqliteConnection,
+    fragment: Fragment,
+    ts: int,
+    has: Callable[[int], bool] = lambda table: False,
+    budget_ms: float = 0,
+) -> ShardRows:
+    """Reads a snapshot in its own local transaction, and lets FAULTS and BROKEN errors through. `has` says whether a
+    table is certainly laid out in the file. The budget covers only the user's statement."""
+    try:
+        connection.execute("BEGIN")
+        # The horizon is read in the same local transaction as the rows, so pruning cannot come between them.
+        ((horizon,),) = connection.execute(READS_SCHEMA)
+        if fragment.since is not None:
+            return _changes_at(connection, fragment, fragment.since, ts, horizon, budget_ms)
+        if fragment.tables and ts < horizon:
+            words = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
+            raise SnapshotTooOld(words, statement=fragment.statement)
+        params = [*fragment.params, *[spills.seen_at(connection, table, ts) for table, _ in fragment.tables]]
+        is_here = all(has(table) for table, _ in fragment.tables)
+        holder = connection if is_here else empty.holder_of(fragment, connection)
+        with holder.patience.lasting(budget_ms):
+            rows = holder.run(fragment.snapshot_sql, params, NOTHING)
+        return ShardRows(rows, len(rows))
+    finally:
+        if connection.db.in_transaction:
+            connection.execute("COMMIT")
+
+
+def _changes_at(
+    connection: SqliteConnection, fragment: Fragment, since: Since, ts: int, horizon: int, budget_ms: float
+) -> ShardRows:
+    """Returns one row, which has the result of `FeedReader.read`."""
+    if since.ts < horizon:
+        words = f"the position {since.ts} is too old, because history is kept from {horizon} on"
+        raise SnapshotTooOld(f"{words}: read the whole table again, and follow it from that snapshot")
+    if empty.holder_of(fragment, connection) is not connection:
+        return ShardRows([[[], 0]], 1)
+    with connection.patience.lasting(budget_ms):
+        return ShardRows([list(FeedReader(connection, fragment.tables[0][0], since).read(ts))], 1)
+
+
+def check_counts(fragment: Fragment, count: int, changes: Sequence[Change]) -> None:
+    """Raises TooLarge for too many changes, or ExpectationFailed if `count` differs from `expect_rows`."""
+    if len(changes) > MAX_IMAGES:
+        raise TooLarge(
+            f"the statements change over {MAX_IMAGES} rows on one shard: split them", detail={"changes": len(changes)}
+        )
+    if 0 <= fragment.expect_rows != count:
+        raise ExpectationFailed.of_rows(fragment.expect_rows, count)

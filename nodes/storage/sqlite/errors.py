@@ -1,0 +1,161 @@
+"""Translates SQLite's errors into PostgreSQL's messages and SQLSTATEs.
+
+A statement's mistake becomes an ErrorInfo. A failure of the file or the machine (BROKEN) stops the replica, unless it
+is temporary (`StoreBlocked`). The layouts translate physical constraint names back into the user's names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import apsw
+
+from nodes.core.engine import StoreBlocked
+from nodes.sql.schema import BIGINT, INDEX, INT, TableDef
+from nodes.sql.types import word
+from nodes.storage.sqlite.layout import BOOL, CHECK, REAL, Layout
+from txstore.errors import (
+    BadRequest,
+    ConstraintViolation,
+    ErrorInfo,
+    ReplicaStopped,
+    StoreDamaged,
+    StoreError,
+    TooLarge,
+)
+from txstore.protocol.limits import MAX_ROW_BYTES
+
+# SQL that a client sent can raise these: SQLite's errors, our functions' StoreErrors, and values that do not bind.
+FAULTS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError)
+
+# These are never the client's fault.
+BROKEN = (
+    apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError, apsw.NoMemError,
+    apsw.ReadOnlyError, apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.PermissionsError,
+    apsw.ConnectionClosedError,
+)  # fmt: skip
+
+# These are temporary. They end when disk space or a file descriptor is available again.
+_BLOCKED = (
+    apsw.FullError, apsw.CantOpenError, apsw.ReadOnlyError, apsw.PermissionsError, apsw.NoMemError, apsw.BusyError,
+)  # fmt: skip
+_BLOCKED_IO = (
+    apsw.SQLITE_IOERR_WRITE, apsw.SQLITE_IOERR_TRUNCATE, apsw.SQLITE_IOERR_NOMEM,
+    apsw.SQLITE_IOERR_SHMOPEN, apsw.SQLITE_IOERR_SHMSIZE, apsw.SQLITE_IOERR_SHMMAP,
+)  # fmt: skip
+
+# These read errors mean that the file is damaged.
+_DAMAGE = {
+    apsw.SQLITE_IOERR_DATA: "a page does not match its checksum",
+    apsw.SQLITE_IOERR_READ: "the disk cannot read a page",
+    apsw.SQLITE_IOERR_SHORT_READ: "the file ends too early",
+    apsw.SQLITE_IOERR_CORRUPTFS: "the file system is damaged",
+}
+
+_IDENTIFIER_BYTES = 63
+
+
+def is_blocked(error: Exception) -> bool:
+    """Returns whether the error is temporary. Such an error has changed nothing."""
+    return isinstance(error, _BLOCKED) or getattr(error, "extendedresult", 0) in _BLOCKED_IO
+
+
+def failure(error: Exception, path: Path | None = None) -> StoreBlocked | ReplicaStopped:
+    """Classifies a SQLite error that a user's statement did not cause."""
+    if isinstance(error, ReplicaStopped):
+        return error
+    if is_blocked(error):
+        return StoreBlocked(
+            f"the file {path or 'of a store'} cannot be written or opened now ({error}); nothing happened"
+        )
+    damage = _DAMAGE.get(getattr(error, "extendedresult", 0))
+    if damage or isinstance(error, apsw.CorruptError | apsw.NotADBError):
+        return StoreDamaged(f"its store is damaged: {damage or error}")
+    return ReplicaStopped(f"SQLite failed: {error}")
+
+
+def describe(error: Exception, layouts: Mapping[str, Layout], statement: int) -> ErrorInfo:
+    """Returns the client's view of `error`. `layouts` is keyed by physical name."""
+    info = _translate(error, layouts).info
+    info.statement = statement
+    return info
+
+
+def _translate(error: Exception, layouts: Mapping[str, Layout]) -> StoreError:
+    if isinstance(error, StoreError):
+        return error
+    if isinstance(error, apsw.ConstraintError):
+        return _constraint(error, layouts)
+    if isinstance(error, apsw.InterruptError):
+        return TooLarge("canceling statement due to the evaluation budget", sqlstate="57014")
+    if isinstance(error, apsw.TooBigError):
+        return TooLarge(f"a value is over the size limit; a row has at most {MAX_ROW_BYTES} bytes")
+    if isinstance(error, apsw.AuthError):
+        return BadRequest("permission denied", sqlstate="42501")
+    if isinstance(error, OverflowError):
+        return BadRequest("bigint out of range", sqlstate="22003")
+    if isinstance(error, apsw.BindingsError):
+        return BadRequest("wrong number of parameters", sqlstate="42P02")
+    if isinstance(error, UnicodeError):
+        return BadRequest('invalid byte sequence for encoding "UTF8"', sqlstate="22021")
+    if isinstance(error, apsw.SQLError) and str(error) == "integer overflow":
+        return BadRequest("bigint out of range", sqlstate="22003")
+    if isinstance(error, apsw.SQLError) and str(error).endswith("already exists"):
+        return BadRequest("relation already exists", sqlstate="42P07")
+    if isinstance(error, TypeError):
+        return BadRequest(f"a parameter has no SQL type: {error}", sqlstate="22P02")
+    return StoreError(f"the engine refused a planned statement: {error}", sqlstate="XX000")
+
+
+def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> StoreError:
+    """Parses messages such as `UNIQUE constraint failed: t7_1.id`, `NOT NULL constraint failed: t7_1.x`, `CHECK
+    constraint failed: t7_1/2` and `cannot store REAL value in INTEGER column t7_1.x`."""
+    words = str(error)
+    place = words.partition(" column " if words.startswith("cannot store") else ": ")[2]
+    layout = layouts.get(place.partition("/")[0].partition(".")[0])
+    if layout is None:
+        return StoreError(f"an unknown constraint failed: {words}", sqlstate="XX000")
+    table = layout.table
+    column = next((each.name for each in table.columns if each.physical == place.partition(".")[2]), "")
+    if words.startswith("UNIQUE"):
+        name = table.key_name or _primary_key_name(table.name)
+        return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
+    if words.startswith("NOT NULL"):
+        message = f'null value in column "{column}" of relation "{table.name}" violates not-null constraint'
+        return _violation(table, "23502", message, column=column)
+    if words.startswith("CHECK"):
+        return _check(layout, place)
+    return _wrong_type(table, column, words.split()[2])
+
+
+def _check(layout: Layout, physical: str) -> StoreError:
+    kind, name = layout.constraints[physical]
+    table = layout.table
+    if kind == CHECK:
+        message = f'new row for relation "{table.name}" violates check constraint "{name}"'
+        return _violation(table, "23514", message, constraint=name)
+    if kind in (BOOL, REAL):
+        return _wrong_type(table, name, "INTEGER")
+    return BadRequest("integer out of range", sqlstate="22003")
+
+
+def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
+    """A REAL in an integer column always means an overflow, because SQLite turns integers over 64 bits into REAL."""
+    expected = next((word(each.type) for each in table.columns if each.name == column), "")
+    if stored == "REAL" and expected in (word(INT), word(BIGINT)):
+        return BadRequest(f"{expected} out of range", sqlstate="22003")
+    given = {"INTEGER": "integer", "TEXT": "text", "REAL": "double precision", "BLOB": "bytea"}.get(stored, stored)
+    message = f'column "{column}" is of type {expected} but expression is of type {given}'
+    return BadRequest(message, sqlstate="42804")
+
+
+def _violation(table: TableDef, sqlstate: str, message: str, **detail: str) -> ConstraintViolation:
+    return ConstraintViolation(
+        message, sqlstate=sqlstate, detail={"table": (table.needs[0] if table.kind == INDEX else table.name), **detail}
+    )
+
+
+def _primary_key_name(table: str) -> str:
+    """Returns PostgreSQL's name for a primary key: the table's name, shortened to fit, plus `_pkey`."""
+    return table.encode()[: _IDENTIFIER_BYTES - len("_pkey")].decode(errors="ignore") + "_pkey"

@@ -1,0 +1,116 @@
+"""Hides the rows that large transactions have spilled, and undoes their spills (docs/architecture/4-engine.md).
+
+A spill is installed like a commit at its own timestamp. `engine_hidden` has an interval `[begin, end)` for each table
+with spills. It reaches from the first spill to the commit timestamp, and is open until that is known. A snapshot within
+the interval reads the table as it was just before. `engine_spills` has the keys that each spill wrote, and the history
+has the versions that it replaced. The first spill creates both tables.
+
+*Invariants*: only the interval's transaction writes the table within the interval, because it holds X on the table.
+Undoing the newest spill restores the rows and the history exactly. An interval and its history stay until the horizon
+has passed its end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from nodes.core.engine import Spilled
+from nodes.sql.schema import Image
+from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.layout import Layout
+from txstore.errors import ReplicaStopped
+
+OPEN = (1 << 63) - 1
+FORGOTTEN_AT_ONCE = 20  # spills, each with hundreds of keys
+
+_TABLES = """
+CREATE TABLE engine_hidden (table_id INTEGER NOT NULL, txn BLOB NOT NULL, begin INTEGER NOT NULL, end INTEGER NOT NULL,
+    PRIMARY KEY (table_id, txn)) STRICT, WITHOUT ROWID;
+CREATE TABLE engine_spills (txn BLOB NOT NULL, number INTEGER NOT NULL, table_id INTEGER NOT NULL, ts INTEGER NOT NULL,
+    keys BLOB NOT NULL, PRIMARY KEY (txn, number)) STRICT;
+"""
+_HIDDEN_FROM = "SELECT begin FROM engine_hidden WHERE table_id = ?1 AND begin <= ?2 AND ?2 < end"
+_OPEN_TABLES = """
+SELECT txn, table_id, (SELECT max(number) FROM engine_spills WHERE txn = hidden.txn) FROM engine_hidden AS hidden
+WHERE end = ? ORDER BY txn, table_id"""
+_FORGET_SPILLS = """
+DELETE FROM engine_spills WHERE rowid IN (
+    SELECT rowid FROM engine_spills WHERE txn IN (SELECT txn FROM engine_hidden WHERE end <= ?) LIMIT ?)"""
+
+
+def _has_tables(connection: SqliteConnection) -> bool:
+    """Looks at the schema that the connection's last statement has loaded."""
+    return bool(connection.db.table_exists(None, "engine_hidden"))
+
+
+def seen_at(connection: SqliteConnection, table: int, ts: int) -> int:
+    """Returns the timestamp at which a snapshot at `ts` reads the table. Call it in the local transaction that reads
+    the rows, after its first statement."""
+    found = list(connection.execute(_HIDDEN_FROM, (table, ts))) if _has_tables(connection) else None
+    return found[0][0] - 1 if found else ts
+
+
+def hidden_between(connection: SqliteConnection, table: int, after: int, until: int) -> list[tuple[int, int]]:
+    """Returns the table's intervals that end after one timestamp and begin by another, in order. See `seen_at`."""
+    sql = "SELECT begin, end FROM engine_hidden WHERE table_id = ? AND end > ? AND begin <= ? ORDER BY begin"
+    return list(connection.execute(sql, (table, after, until))) if _has_tables(connection) else []
+
+
+def spilled(connection: SqliteConnection) -> dict[bytes, Spilled]:
+    found: dict[bytes, Spilled] = {}
+    for txn, table, count in connection.read(_OPEN_TABLES, (OPEN,)) if _has_tables(connection) else ():
+        found.setdefault(txn, Spilled(count)).tables.add(table)
+    return found
+
+
+def hide(
+    connection: SqliteConnection, layout: Layout, txn: bytes, number: int, images: Sequence[Image], ts: int
+) -> None:
+    """Records a spill whose images were just installed."""
+    if not _has_tables(connection):
+        connection.execute(_TABLES)
+    keys = msgspec.msgpack.encode([layout.key_of(image.row) for image in images if image.row is not None])
+    connection.execute("INSERT OR IGNORE INTO engine_hidden VALUES (?, ?, ?, ?)", (layout.table.id, txn, ts, OPEN))
+    connection.execute("INSERT INTO engine_spills VALUES (?, ?, ?, ?, ?)", (txn, number, layout.table.id, ts, keys))
+
+
+def reveal(connection: SqliteConnection, txn: bytes, commit_ts: int) -> None:
+    connection.execute("UPDATE engine_hidden SET end = ? WHERE txn = ?", (commit_ts, txn))
+
+
+def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes, number: int) -> None:
+    """Raises ReplicaStopped unless the store has exactly the rows that the spill wrote."""
+    sql = "DELETE FROM engine_spills WHERE txn = ? AND number = ? RETURNING table_id, ts, keys"
+    found = list(connection.execute(sql, (txn, number)))
+    if not found:
+        raise ReplicaStopped(f"{txn.hex()} has no spill {number}")
+    ((table, ts, keys),) = found
+    versions = [(*key, ts) for key in msgspec.msgpack.decode(keys)]
+    before = connection.db.total_changes()
+    connection.cursor.executemany(layouts[table].remove, versions)
+    if connection.db.total_changes() - before != len(versions):
+        raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
+    _restore(connection, layouts[table], ts)
+    connection.execute("DELETE FROM engine_hidden WHERE table_id = ? AND begin = ?", (table, ts))
+
+
+def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:
+    connection.is_trusting = True  # these rows were checked when they were written
+    try:
+        connection.execute(layout.restore, (ts,))
+    finally:
+        connection.is_trusting = False
+    connection.execute(layout.unarchive, (ts,))
+
+
+def forget(connection: SqliteConnection, horizon: int) -> bool:
+    """Deletes some records of the commits at or below `horizon`. Returns True if more may remain."""
+    if not _has_tables(connection):
+        return False
+    connection.execute(_FORGET_SPILLS, (horizon, FORGOTTEN_AT_ONCE))
+    if connection.db.changes() == FORGOTTEN_AT_ONCE:
+        return True
+    connection.execute("DELETE FROM engine_hidden WHERE end <= ?", (horizon,))
+    return False

@@ -1,0 +1,265 @@
+"""Implements what all SQLite stores share: the applied slot, local transactions, syncing and copying.
+
+The file uses WAL mode with `synchronous=NORMAL`. A machine crash may lose the most recent commits, but leaves no gaps,
+and the journal replays them. `sync` returns the slot up to which no commit can be lost.
+
+*Invariants*: a local transaction advances the applied slot without skipping any. After a failed step, nothing commits
+until `rollback`. Cached values reflect the last commit, also after a rollback.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import apsw
+
+from nodes.core.engine import StoreBlocked
+from nodes.core.membership import Configuration, Members, decode_members, encode_members
+from nodes.storage.sqlite.connection import demand_checksums, keep_checksums, open_file
+from nodes.storage.sqlite.errors import BROKEN, failure
+from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
+
+FORMAT = 7
+PAGE_RECORDS, PAGE_BYTES = 500, 256 << 10
+
+_STATE_TABLE = """
+CREATE TABLE engine_state (one INTEGER PRIMARY KEY CHECK (one = 1), format INTEGER NOT NULL, applied INTEGER NOT NULL,
+    epoch INTEGER NOT NULL, largest_ts INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+"""
+# The first membership change creates this table.
+_MEMBERS_TABLE = """
+CREATE TABLE IF NOT EXISTS group_members (one INTEGER PRIMARY KEY CHECK (one = 1), slot INTEGER NOT NULL,
+    members BLOB NOT NULL) STRICT, WITHOUT ROWID;
+"""
+
+
+class SqliteStore:
+    """Implements `Store` (nodes/core/engine.py) with one SQLite file, or in memory if `path` is None.
+
+    `tables` is the additional DDL for a new file, and `clock` returns monotonic seconds. Raises StoreDamaged for a
+    damaged file, and Corrupt for one of another format.
+    """
+
+    def __init__(self, path: Path | None, tables: str, clock: Callable[[], float] = time.thread_time) -> None:
+        self.path, self._clock = path, clock
+        self._main = open_file(path, clock)
+        self._copies = 0
+        self._copying = threading.Lock()
+        self._applying = False
+        self._failed = ""  # why the local transaction must not commit
+        self.trouble = ""
+        try:
+            if not list(self._main.execute("SELECT 1 FROM sqlite_master WHERE name = 'engine_state'")):
+                self._bootstrap(tables)
+            self._load()
+        except (*BROKEN, ReplicaStopped) as error:
+            self._main.close()
+            raise failure(error, self.path) from error
+
+    def _bootstrap(self, tables: str) -> None:
+        execute = self._main.execute
+        execute("BEGIN IMMEDIATE")
+        execute(_STATE_TABLE + tables)
+        execute("INSERT INTO engine_state VALUES (1, ?, 0, 0, 0)", (FORMAT,))
+        execute("COMMIT")
+
+    def _load(self) -> None:
+        """Checks the format and loads the cached values."""
+        formats = list(self._main.execute("SELECT format FROM engine_state"))
+        if formats != [(FORMAT,)]:
+            words = f"this program reads {FORMAT}: start the version of txstore that wrote it"
+            raise Corrupt(f"{self.path} has engine format {formats[0][0] if formats else 'none'}, {words}")
+        if self.path is not None:
+            demand_checksums(self._main.db)
+        self._applied: int
+        self._epoch: int
+        self._largest_ts: int  # a shard's largest applied commit_ts, which changes with nearly every commit
+        state = self._main.execute("SELECT applied, epoch, largest_ts FROM engine_state")
+        ((self._applied, self._epoch, self._largest_ts),) = state
+        self._slot, self._newest = self._applied, self._epoch  # as of the last `advance`
+        self._newest_ts = self._largest_ts
+        self._configuration = self._changed = self._read_members()
+
+    def _read_members(self) -> Configuration | None:
+        if not list(self._main.execute("SELECT 1 FROM sqlite_master WHERE name = 'group_members'")):
+            return None
+        ((slot, members),) = self._main.execute("SELECT slot, members FROM group_members")
+        return Configuration(slot, decode_members(bytes(members)))
+
+    # -- queries
+    @property
+    def applied(self) -> int:
+        return self._applied
+
+    @property
+    def epoch(self) -> int:
+        return self._epoch
+
+    @property
+    def configuration(self) -> Configuration | None:
+        return self._configuration
+
+    def check_applied(self) -> None:
+        try:
+            ((slot,),) = self._main.execute("SELECT applied FROM engine_state")
+        except BROKEN as error:
+            raise failure(error, self.path) from error
+        if slot != self._applied:
+            raise self._fail(f"the file is not at the applied slot {self._applied}, but at {slot}")
+
+    def _records_before(self, table: str, txn: bytes) -> list[tuple[bytes, bytes]]:
+        """Returns one page of the ids below `txn` and their records, newest first. It is short enough for the loop."""
+        sql = f"SELECT txn, record FROM {table} WHERE txn < ? ORDER BY txn DESC LIMIT {PAGE_RECORDS}"
+        page: list[tuple[bytes, bytes]] = []
+        size = 0
+        try:
+            with closing(self._main.db.execute(sql, (txn,))) as rows:
+                for found, record in rows:
+                    page.append((found, record))
+                    size += len(record)
+                    if size >= PAGE_BYTES:
+                        break
+        except BROKEN as error:
+            raise failure(error, self.path) from error
+        return page
+
+    # -- apply
+    def begin(self) -> None:
+        assert not self._applying, "a local transaction is open already"
+        self._roll_back()  # ends the evaluations' transaction
+        self._apply("BEGIN IMMEDIATE")
+        self._applying = True
+
+    def commit(self) -> None:
+        """Raises ReplicaStopped if an earlier step or the commit failed, or StoreBlocked if the failure is temporary.
+        The caller must then call `rollback`."""
+        assert self._applying, "there is no local transaction to commit"
+        if self._failed:
+            raise ReplicaStopped(f"nothing can be committed after: {self._failed}")
+        if self._slot != self._applied or self._newest_ts != self._largest_ts:
+            moved = (self._slot, self._newest, self._newest_ts, self._applied)
+            self._apply("UPDATE engine_state SET applied = ?, epoch = ?, largest_ts = ? WHERE applied = ?", moved)
+            if self._main.db.changes() != 1:
+                raise self._fail(f"the file is not at the applied slot {self._applied}")
+        self._apply("COMMIT")
+        self.trouble = ""
+        self._applied, self._epoch, self._largest_ts = self._slot, self._newest, self._newest_ts
+        self._configuration = self._changed
+        self._applying = False
+
+    def rollback(self) -> None:
+        """Restores the last commit, including cached values. This is harmless if SQLite has already rolled back."""
+        self._roll_back()
+        self._slot, self._newest, self._newest_ts = self._applied, self._epoch, self._largest_ts
+        self._changed = self._configuration
+        self._applying, self._failed = False, ""
+
+    def advance(self, slot: int, epoch: int) -> None:
+        assert self._applying, "an entry is applied between begin and commit"
+        if slot != self._slot + 1:
+            raise self._fail(f"slot {slot} cannot follow the applied slot {self._slot}")
+        self._slot, self._newest = slot, max(self._newest, epoch)
+
+    def set_members(self, slot: int, members: Members) -> None:
+        assert self._applying, "an entry is applied between begin and commit"
+        self._apply(_MEMBERS_TABLE)
+        self._apply("INSERT OR REPLACE INTO group_members VALUES (1, ?, ?)", (slot, encode_members(members)))
+        self._changed = Configuration(slot, members)
+
+    def _apply(self, sql: str, params: Sequence[Any] = ()) -> None:
+        try:
+            self._main.execute(sql, params)
+        except apsw.Error as error:
+            raise self._fail(error) from error
+
+    def _many(self, sql: str, rows: Iterable[tuple[bytes | int, ...]]) -> None:
+        """Runs a statement of the local transaction once for each row."""
+        assert self._applying, "records are written between begin and commit"
+        try:
+            self._main.cursor.executemany(sql, rows)
+        except apsw.Error as error:
+            raise self._fail(error) from error
+
+    def _fail(self, why: str | Exception) -> ReplicaStopped | StoreBlocked:
+        error = ReplicaStopped(why) if isinstance(why, str) else failure(why, self.path)
+        self._failed = self._failed or str(error)
+        if isinstance(error, StoreBlocked):
+            self.trouble = f"{why} ({self.path})"
+        return error
+
+    def _roll_back(self) -> None:
+        if self._main.db.in_transaction:
+            self._main.execute("ROLLBACK")
+
+    # -- syncing and copying
+    def sync(self) -> int:
+        """Checkpoints all earlier commits. The checkpoint is passive, so it blocks no other connection."""
+        applied = self._applied
+        if self.path is None:
+            return applied
+        checkpointer = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READWRITE)
+        try:
+            checkpointer.pragma("schema_version")  # a connection finds the write-ahead log only by reading the file
+            frames, moved = checkpointer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+        except apsw.BusyError:  # the main connection is running its own checkpoint
+            return 0
+        except BROKEN as error:
+            if getattr(error, "extendedresult", 0) in (apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC):
+                raise SyncFailed(f"{self.path}: {error}") from error
+            raise failure(error, self.path) from error
+        finally:
+            checkpointer.close()
+        return applied if 0 <= frames == moved else 0  # a reader of an older state may hold back some frames
+
+    def copy(self) -> StoreCopy:
+        if self.path is None:
+            return StoreCopy(self._main.db.serialize("main"))
+        with self._copying:
+            self._copies += 1
+            target = self.path.with_name(f"{self.path.name}.copy-{self._copies}")
+        target.unlink(missing_ok=True)
+        source = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READONLY)
+        copied = apsw.Connection(str(target))
+        try:
+            copied.pragma("synchronous", "OFF")
+            keep_checksums(copied)
+            copied.pragma("user_version", 1)  # only pages written after the first one get checksums
+            with copied.backup("main", source, "main") as backup:
+                backup.step()  # copies all pages in one read transaction
+        except BaseException as error:
+            target.unlink(missing_ok=True)  # a partial copy would waste space on a full disk
+            if isinstance(error, BROKEN):
+                raise failure(error, self.path) from error
+            raise
+        finally:
+            copied.close()
+            source.close()
+        return StoreCopy(target)
+
+    def close(self) -> None:
+        self._main.close()
+
+
+class StoreCopy:
+    """Holds a consistent copy of a store, in memory or in a file that `close` deletes."""
+
+    def __init__(self, content: bytes | Path) -> None:
+        self._path = content if isinstance(content, Path) else None
+        self._bytes = content if isinstance(content, bytes) else b""
+        self._fd = os.open(content, os.O_RDONLY) if isinstance(content, Path) else -1
+        self.size = os.fstat(self._fd).st_size if self._path else len(self._bytes)
+
+    def read(self, offset: int, most: int) -> bytes:
+        return os.pread(self._fd, most, offset) if self._path else self._bytes[offset : offset + most]
+
+    def close(self) -> None:
+        if self._path is not None:
+            os.close(self._fd)
+            self._path.unlink(missing_ok=True)
+            self._path = None

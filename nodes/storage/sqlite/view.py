@@ -1,0 +1,352 @@
+"""Lets a helper process read a replica's file and evaluate writes in memory (docs/architecture/4-engine.md).
+
+The main database is in memory, and the store is attached read-only. Before a statement writes to a table, the rows that
+it can find are copied to an in-memory table of the same name, which hides the store's. So the same SQL runs here and on
+the replica, and produces the same images.
+
+    UPDATE t2_1 SET … WHERE c   1. The rows of store.t2_1 for which c holds are copied into main.t2_1.
+                                2. The UPDATE runs there; the pre-update hook reports what it changed.
+                                3. Rows of store.t2_1 that have one of its new keys are copied, too, and it runs again.
+
+A SELECT that searches such a table copies nothing. It reads a view of the rows in memory and the store's other rows.
+
+*Invariants*: the store is never written. All reads of one evaluation see the state that was committed when it began.
+The caller holds locks on everything that the statements read, so that state is still current when the answer arrives.
+Each row is fetched only once, so later statements see the changes of earlier ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import apsw
+import msgspec
+
+from nodes.core.digests import Digest, TablePart
+from nodes.core.engine import Evaluation
+from nodes.sql import sizes
+from nodes.sql.pushdown.expressions import last_parameter
+from nodes.sql.schema import AddColumns, Ddl, Fragment, Image, ShardRows, TableDef, as_change, literal, quote
+from nodes.storage.images import Change, net_images, note_wide_versions
+from nodes.storage.sqlite import catalog
+from nodes.storage.sqlite.connection import open_beside, too_many_bytes
+from nodes.storage.sqlite.digest import digest_at
+from nodes.storage.sqlite.engine import check_counts, read_at
+from nodes.storage.sqlite.errors import BROKEN, FAULTS, describe, failure
+from nodes.storage.sqlite.install import stage
+from nodes.storage.sqlite.layout import Layout, layout_of
+from nodes.storage.sqlite.sandbox import NOTHING
+from nodes.storage.sqlite.tables import refuse_misfits
+from txstore.errors import ErrorInfo, StoreError
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+
+# A write that finds more bytes of wide rows runs page by page, or all shards of a node would install them at once.
+MAX_SEARCHED_BYTES = 4 << 20
+
+
+class StoreView:
+    """Implements `Evaluator` without a budget, because the node kills this process when its time is up. Raises
+    ReplicaStopped if the file cannot be read."""
+
+    def __init__(self, path: Path) -> None:
+        self.path: Path | None = path
+        self._connection = open_beside(path)
+        self._layouts: dict[tuple[int, int], Layout] = {}  # by table and version
+        self._fetched: dict[int, Layout] = {}  # the tables that this evaluation has in memory
+        self._changes: list[Change] = []
+        self._entries: dict[tuple[int, int], TableDef] = {}  # by id and version
+
+    def close(self) -> None:
+        self._connection.close()
+
+    # -- the catalog
+
+    @property
+    def catalog_version(self) -> int:
+        ((version,),) = self._connection.execute("SELECT version FROM engine_catalog")
+        return int(version)
+
+    def tables(self) -> list[TableDef]:
+        """Decodes only the definitions that are new since the last call."""
+        execute, known = self._connection.execute, self._entries
+        newest = "SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id) FROM engine_tables"
+        self._entries = {
+            key: known.get(key) or self._definition(key[0]) for key in list(execute(f"{newest} WHERE dropped = 0"))
+        }
+        return list(self._entries.values())
+
+    def _definition(self, table: int) -> TableDef:
+        ((definition,),) = self._connection.execute("SELECT definition FROM engine_tables WHERE id = ?", (table,))
+        return msgspec.msgpack.decode(definition, type=TableDef)
+
+    def tables_at(self, ts: int) -> list[TableDef]:
+        return catalog.tables_at(self._connection, ts, self._entries)
+
+    # -- read
+
+    def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
+        try:
+            return read_at(self._connection, fragment, ts)
+        except apsw.NoMemError as error:
+            raise too_many_bytes() from error
+        except BROKEN as error:
+            raise failure(error) from error
+        except FAULTS as error:
+            raise StoreError.of(self._describe(error, fragment)) from error
+
+    def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
+        try:
+            return digest_at(self._connection, tables, ts)
+        except BROKEN as error:
+            raise failure(error) from error
+
+    def size_of(self, table: TableDef) -> tuple[int, int, int]:
+        """Returns rows, bytes, and bytes of old versions. A table without row ids has one cell for each row."""
+        sql = "SELECT total(ncell), total(pgsize) FROM dbstat('store', 1) WHERE name = ?"
+        try:
+            ((rows, size),) = self._connection.execute(sql, (table.physical,))
+            ((_, history),) = self._connection.execute(sql, (f"{table.physical}__history",))
+        except BROKEN as error:
+            raise failure(error) from error
+        return int(rows), int(size), int(history)
+
+    # -- evaluate
+
+    def evaluate(
+        self, fragments: Sequence[Fragment], earlier: Sequence[Image] = (), budget_ms: float = 0
+    ) -> Evaluation:
+        rows: list[ShardRows] = []
+        fragment = fragments[0]
+        self._connection.execute("BEGIN")
+        try:
+            self._stage(earlier)
+            for fragment in fragments:
+                rows.append(self._run(fragment))
+            by_name = {layout.table.physical: layout for layout in self._fetched.values()}
+            images = net_images(self._changes, by_name, self._fetched, earlier)
+            note_wide_versions(images, self._changes, by_name)
+            return Evaluation(rows, images)
+        except apsw.NoMemError:
+            return Evaluation([], [], self._describe(too_many_bytes(), fragment))
+        except BROKEN as error:
+            raise failure(error) from error
+        except FAULTS as error:
+            return Evaluation([], [], self._describe(error, fragment))
+        finally:
+            self._connection.db.preupdate_hook(None)
+            self._changes.clear()
+            self._fetched.clear()
+            self._roll_back()  # this also drops the in-memory tables
+
+    def _run(self, fragment: Fragment) -> ShardRows:
+        if fragment.ddl is not None:
+            self._try(fragment.ddl)
+        if not fragment.sql:
+            return ShardRows([], 0)
+        rows = self._search(fragment)
+        if rows is None:
+            self._fetch_for(fragment)
+            rows = self._change(fragment) if fragment.writes else self._select(fragment)
+        count = self._connection.db.changes() if fragment.writes else len(rows)
+        check_counts(fragment, count, self._changes)
+        return ShardRows(rows, count)
+
+    def _fetch_for(self, fragment: Fragment) -> None:
+        for table, version in fragment.tables:
+            if not self._is_laid_out(table):
+                self._make(self._layout(table, version))  # the table has no rows yet
+            elif fragment.writes or table in self._fetched:
+                self._fetch(self._layout(table, version), fragment)
+
+    def _search(self, fragment: Fragment) -> list[list[Any]] | None:
+        """Runs a SELECT on a view of its changed table, so that a LIMIT ends it early. Returns None for any other
+        fragment, and after an error, which the stored version of a changed row may have caused."""
+        if fragment.writes or fragment.point or len(fragment.tables) != 1:
+            return None
+        layout = self._fetched.get(fragment.tables[0][0])
+        if layout is None or not self._is_laid_out(layout.table.id):
+            return None
+        name, keys = layout.table.physical, ", ".join(_keys(layout.table))
+        both = f"SELECT * FROM main.{name} UNION ALL SELECT * FROM store.{name} WHERE {_is_unseen(layout.table)}"
+        self._connection.execute(f"CREATE TEMP VIEW {name} AS {both} ORDER BY {keys}")
+        rows = None
+        with suppress(StoreError):
+            rows = self._select(fragment)
+        self._connection.execute(f"DROP VIEW temp.{name}")
+        return rows
+
+    def _select(self, fragment: Fragment) -> list[list[Any]]:
+        """Runs a SELECT. If there are in-memory tables, it is prepared again, or it would still read the store's."""
+        return self._connection.run(fragment.sql, fragment.params, NOTHING, anew=bool(self._fetched))
+
+    def _change(self, fragment: Fragment) -> list[list[Any]]:
+        """Runs a write, and repeats it until no new key collides with an unfetched row. SQLite works row by row, so the
+        first error is the same as in the replica's engine."""
+        connection, begun_at = self._connection, len(self._changes)
+        while True:
+            connection.execute("SAVEPOINT change")
+            connection.db.preupdate_hook(self._on_change)
+            error: Exception | None = None
+            rows: list[list[Any]] = []
+            try:
+                rows = connection.run(fragment.sql, fragment.params, fragment.tables)
+            except FAULTS as raised:
+                error = raised
+            connection.db.preupdate_hook(None)
+            taken = self._taken_keys(self._changes[begun_at:])
+            if not taken and error is not None:
+                raise error
+            if not taken:
+                return rows
+            connection.execute("ROLLBACK TO change")
+            del self._changes[begun_at:]
+            for layout, key in taken:
+                same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(layout.table)))
+                self._fetch_where(layout.table, f" WHERE {same}", key, MAX_MESSAGE_BYTES)
+
+    def _on_change(self, change: apsw.PreUpdate) -> None:
+        self._changes.append((change.table_name, change.old, change.new))
+
+    # -- tables in memory
+
+    def _make(self, layout: Layout) -> None:
+        """Creates the empty in-memory table, and a second one that lists the fetched keys."""
+        table = layout.table
+        if table.id not in self._fetched:
+            self._connection.execute(layout.create)
+            keys = ", ".join(_keys(table))
+            self._connection.execute(f"CREATE TABLE {_seen(table)} ({keys}, PRIMARY KEY ({keys})) WITHOUT ROWID")
+            self._fetched[table.id] = layout
+
+    def _is_laid_out(self, table: int) -> bool:
+        """Returns whether the store has SQLite tables for this table (tables.py)."""
+        return bool(list(self._connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table,))))
+
+    def _stage(self, earlier: Sequence[Image]) -> None:
+        """Restores the rows that an earlier evaluation of the same transaction wrote."""
+        for table in dict.fromkeys(image.table for image in earlier):
+            self._make(self._newest_layout(table))
+        for image in earlier:
+            if image.old_key is not None:
+                self._see(self._fetched[image.table].table, image.old_key)
+        stage(self._connection, self._fetched, earlier)
+
+    def _see(self, table: TableDef, key: Sequence[Any]) -> None:
+        marks = ", ".join("?" * len(key))
+        self._connection.execute(f"INSERT OR IGNORE INTO {_seen(table)} VALUES ({marks})", tuple(key))
+
+    def _fetch(self, layout: Layout, fragment: Fragment) -> None:
+        """Copies the rows that match the fragment's condition from the store, unless they were fetched before."""
+        self._make(layout)
+        begin, end = fragment.condition
+        condition = fragment.sql[begin:end]
+        if not condition and fragment.writes and fragment.point:
+            return  # an INSERT finds no rows
+        max_bytes = MAX_SEARCHED_BYTES if fragment.writes and not fragment.point else MAX_MESSAGE_BYTES
+        try:
+            self._fetch_where(layout.table, condition, fragment.params, max_bytes)
+        except StoreError:
+            # The condition may fail on the stored version of a row that an earlier statement changed, so skip those.
+            if not self._has_seen(layout.table):
+                raise
+            self._fetch_where(layout.table, _only_unseen(layout.table, condition), fragment.params, max_bytes)
+
+    def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any], max_bytes: int) -> None:
+        keys, seen = ", ".join(_keys(table)), _seen(table)
+        matching = f"(SELECT * FROM store.{table.physical}{condition}) AS {table.physical}"
+        unseen = f"SELECT * FROM {matching} WHERE {_is_unseen(table)} LIMIT -1"  # so only these rows are counted
+        found = f"SELECT * FROM ({unseen}) WHERE {sizes.counting(table.columns, max_bytes)}"
+        self._connection.counted_bytes = 0
+        values = tuple(params[: last_parameter(condition)])
+        self._connection.is_trusting = True  # these rows were checked when they were written
+        try:
+            into = f"INSERT INTO main.{table.physical} {found} RETURNING {keys}"
+            fetched = list(self._connection.execute(into, values))
+        finally:
+            self._connection.is_trusting = False
+        marks = ", ".join("?" * len(table.primary_key))
+        self._connection.cursor.executemany(f"INSERT INTO {seen} VALUES ({marks})", fetched)
+
+    def _has_seen(self, table: TableDef) -> bool:
+        return bool(list(self._connection.execute(f"SELECT 1 FROM {_seen(table)} LIMIT 1")))
+
+    def _taken_keys(self, changes: Sequence[Change]) -> list[tuple[Layout, tuple[Any, ...]]]:
+        """Returns the new keys that collide with unfetched rows of the store."""
+        found = []
+        for layout in self._fetched.values():
+            table, name, key_of = layout.table, layout.table.physical, layout.stored_key_of
+            written = [(old, key_of(new)) for changed, old, new in changes if changed == name and new is not None]
+            keys = [key for old, key in written if old is None or key_of(old) != key]
+            if keys and self._is_laid_out(table.id):
+                same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(table)))
+                unseen = f"NOT EXISTS (SELECT 1 FROM {_seen(table)} WHERE {same})"
+                taken = f"SELECT {', '.join(_keys(table))} FROM store.{name} WHERE {same} AND {unseen}"
+                found += [(layout, key) for key in self._connection.cursor.executemany(taken, keys)]
+        return found
+
+    # -- definitions
+
+    def _try(self, ddl: Ddl) -> None:
+        """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
+        for table in as_change(ddl).put:
+            self._connection.execute("SAVEPOINT trial")
+            self._connection.execute(Layout(table).create)
+            self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # another statement may use the table
+            if self._is_laid_out(table.id):
+                self._check_grown_rows(table)
+        if isinstance(ddl, AddColumns) and self._is_laid_out(ddl.table.id):
+            added = ddl.table.columns[-ddl.added :]
+            values = "".join(f", {literal(column.default)} AS {quote(column.name)}" for column in added)
+            rows = f"(SELECT *{values} FROM store.{ddl.table.physical})"
+            refuse_misfits(self._connection, ddl, self._newest_layout(ddl.table.id).table, rows)
+
+    def _check_grown_rows(self, table: TableDef) -> None:
+        """Raises TooLarge if the defaults of new columns make a stored row too big."""
+        old = self._newest_layout(table.id).table
+        added = [each.older_value for each in table.columns[len(old.columns) :] if each.older_value is not None]
+        if added:
+            wide = f"SELECT * FROM store.{old.physical} WHERE {sizes.bytes_sql(old.columns)} > {sizes.SAFE_BYTES}"
+            with closing(self._connection.db.execute(wide)) as rows:
+                for row in rows:
+                    sizes.check_row([*row[1:], *added])
+
+    def _layout(self, table: int, version: int) -> Layout:
+        known = self._layouts.get((table, version))
+        return known or self._newest_layout(table)
+
+    def _newest_layout(self, table: int) -> Layout:
+        ((definition,),) = self._connection.execute("SELECT definition FROM engine_tables WHERE id = ?", (table,))
+        layout = layout_of(definition)
+        self._layouts[table, layout.table.version] = layout
+        return layout
+
+    def _describe(self, error: Exception, fragment: Fragment) -> ErrorInfo:
+        layouts = [self._layout(table, version) for table, version in fragment.tables]
+        return describe(error, {layout.table.physical: layout for layout in layouts}, fragment.statement)
+
+    def _roll_back(self) -> None:
+        if self._connection.db.in_transaction:
+            self._connection.execute("ROLLBACK")
+
+
+def _keys(table: TableDef) -> list[str]:
+    return [table.columns[at].sql for at in table.primary_key]
+
+
+def _seen(table: TableDef) -> str:
+    """Returns the name of the in-memory table that lists the fetched keys."""
+    return f"main.{table.physical}__seen"
+
+
+def _is_unseen(table: TableDef) -> str:
+    """Returns a condition for a stored row. With composite keys, NOT IN would scan all fetched keys for each row.
+    So would this form without the `+`, because the fetched keys have no affinity."""
+    same = " AND ".join(f"seen.{key} = +{table.physical}.{key}" for key in _keys(table))
+    return f"NOT EXISTS (SELECT 1 FROM {_seen(table)} AS seen WHERE {same})"
+
+
+def _only_unseen(table: TableDef, condition: str) -> str:
+    return f" WHERE CASE WHEN {_is_unseen(table)} THEN ({condition.removeprefix(' WHERE ')}) END"

@@ -1,0 +1,122 @@
+"""Defines the messages between a node and its helpers. A frame is a four-byte length followed by MessagePack."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.comparison import DigestRows
+from nodes.core.engine import Evaluator
+from nodes.core.txn.evaluated import MAX_BYTES
+from nodes.core.work import Evaluate, ReadRows
+from nodes.postgres import conversion, definitions, evaluation
+from nodes.postgres.work import PlanStatements, WarmUp
+from nodes.sql.bound import Bound
+from nodes.sql.feed import MergeChanges
+from nodes.sql.gather.constraints import Check
+from nodes.sql.gather.pages import NextRows
+from nodes.sql.gather.steps import Again, Compute, Cut, Follow, Locate
+from nodes.sql.schema import TABLE, ShardRows
+from nodes.storage.merge import results_of
+from nodes.storage.sqlite.view import StoreView
+from txstore.errors import ErrorInfo, TooLarge
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import encode_frame
+from txstore.protocol.json_values import large_as_text
+from txstore.protocol.requests import Result
+from txstore.protocol.workload import TableSize
+
+TABLES_MEASURED = 200
+
+
+class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
+    """Merges the shards' encoded list[ShardRows] into a request's results. This `Work` needs no store. The node
+    forwards the results to the client without decoding them."""
+
+    answer: ClassVar[Any] = tuple[msgspec.Raw, list[int]]  # the results and their row counts
+
+    bounds: list[Bound]
+    rows: dict[str, msgspec.Raw]
+
+    def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[int]]:
+        results = results_of(self.bounds, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
+        encoded, counts = msgspec.msgpack.encode(results), [result.row_count for result in results]
+        if len(encoded) > MAX_BYTES:
+            raise results_too_large()
+        if not any(bound.from_json for bound in self.bounds):
+            return msgspec.Raw(encoded), counts
+        together = zip(self.bounds, results, strict=True)
+        return [large_as_text(result) if bound.from_json else result for bound, result in together], counts
+
+
+def results_too_large() -> TooLarge:
+    return TooLarge(f"the results have over {MAX_BYTES} bytes together: ask for less at once")
+
+
+class MeasureTables(msgspec.Struct, array_like=True, tag="measure"):
+    """Measures the largest tables in the store of `shard`. It reads every page of them."""
+
+    answer: ClassVar[Any] = list[TableSize]
+
+    shard: str
+
+    def run(self, evaluator: StoreView) -> list[TableSize]:
+        sizes = [
+            TableSize(table.name, self.shard, *evaluator.size_of(table))
+            for table in evaluator.tables()
+            if table.kind == TABLE or table.is_stored_index
+        ]
+        return sorted(sizes, key=lambda size: -size.bytes)[:TABLES_MEASURED]
+
+
+decode_rows: Callable[[msgspec.Raw], list[ShardRows]] = msgspec.msgpack.Decoder(list[ShardRows]).decode
+
+
+class Task(msgspec.Struct, array_like=True, tag="task"):
+    """Asks for `work` on the store at `path`, which is "" if no store is needed."""
+
+    path: str
+    work: (
+        ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | Locate | Follow | Again | Cut
+        | Compute | NextRows | Check | evaluation.Evaluate | definitions.PlanChange | conversion.Convert | WarmUp
+        | MergeChanges
+    )  # fmt: skip
+
+
+class Ready(msgspec.Struct, array_like=True, tag="ready"):
+    """A new helper reports its process id."""
+
+    pid: int
+
+
+class Connected(msgspec.Struct, array_like=True, tag="connected"):
+    """A helper reports the id of its new process in the private PostgreSQL."""
+
+    pid: int
+
+
+class Upkeep(msgspec.Struct, array_like=True, tag="upkeep"):
+    """A helper begins or ends work on its mirror that any task could have met, and that later tasks profit from."""
+
+    begins: bool
+
+
+NOTHING = msgspec.Raw(msgspec.msgpack.encode(None))
+
+
+class Answer(msgspec.Struct, array_like=True, tag="answer"):
+    """Carries the encoded result in `found`, or an `error`, or a description of the store's `damage`."""
+
+    found: msgspec.Raw = NOTHING
+    error: ErrorInfo | None = None
+    damage: str = ""
+
+
+tasks: Codec[Any] = Codec(Task)
+replies: Codec[Any] = Codec(Ready | Connected | Upkeep | Answer)
+
+
+def task_frame(task: Task) -> bytes:
+    return encode_frame(tasks.encode(task))

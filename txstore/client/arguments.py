@@ -1,0 +1,83 @@
+"""Checks the arguments of the client's calls, and converts them to the form that nodes take."""
+
+from __future__ import annotations
+
+import math
+from datetime import datetime, timedelta
+from uuid import UUID
+
+from txstore.client.surroundings import Address
+from txstore.errors import BadRequest, NotFound
+from txstore.protocol import ids
+
+NOW = "-0ms"  # as `as_of`, this gives a fresh snapshot even to a query that reads no table
+
+Past = str | int | datetime | timedelta
+Age = float | timedelta
+
+
+def address(text: str) -> Address:
+    host, colon, port = text.rpartition(":")
+    if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
+        raise ValueError(f"{text!r} is not host:port")
+    return host.strip("[]"), int(port)
+
+
+def checked_id(id: str, allows_key: bool = True) -> str:
+    try:
+        ids.key_of(id) if allows_key and ids.is_key(id) else ids.from_text(id)
+    except ValueError as error:
+        raise NotFound(f"no such transaction: {error}") from error
+    return id
+
+
+def key(key: str | UUID) -> str:
+    """Returns an idempotency key as text, or "" for none. Raises BadRequest unless it is a UUID."""
+    try:
+        if key:
+            ids.key_of(str(key))
+    except ValueError as error:
+        raise BadRequest(f"{error}; nothing was asked", sqlstate="22023") from error
+    return str(key)
+
+
+def past(as_of: Past) -> str:
+    """Returns `as_of` as the text that a request carries."""
+    if isinstance(as_of, timedelta):
+        if as_of < timedelta(0):
+            raise BadRequest(f"`as_of` says how long ago, so {as_of!r} would be in the future; nothing was asked")
+        return f"-{as_of // timedelta(milliseconds=1)}ms"
+    if isinstance(as_of, datetime):
+        if as_of.tzinfo is None:
+            raise BadRequest("`as_of` must have a time zone; nothing was asked")
+        return as_of.isoformat()
+    return str(as_of)
+
+
+def token(token: int | str) -> int:
+    """Accepts a number, or a string as REST returns it. Raises BadRequest for anything else."""
+    try:
+        number = int(token)
+    except (TypeError, ValueError):
+        number = -1
+    if not 0 <= number < 1 << 63:
+        raise BadRequest(f"{token!r:.40} is not a session token; nothing was asked")
+    return number
+
+
+def staleness_ms(age: Age) -> int:
+    """Rounds up to whole milliseconds. Raises BadRequest unless the age is finite and not negative."""
+    seconds = age.total_seconds() if isinstance(age, timedelta) else age
+    if not 0 <= seconds < math.inf:
+        raise BadRequest(f"`max_staleness` must be 0 or more seconds, not {age}; nothing was asked")
+    return math.ceil(seconds * 1000)
+
+
+def timestamp(since: int | datetime) -> int:
+    if isinstance(since, int):
+        if since < 0:
+            raise BadRequest(f"{since} is not a timestamp; nothing was asked")
+        return since
+    if since.tzinfo is None:
+        raise BadRequest("`since` must have a time zone; nothing was asked")
+    return ids.timestamp_at(since)

@@ -1,0 +1,99 @@
+"""Chooses the reader and the writer of a format, and writes CSV and JSON lines."""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from pathlib import PurePath
+from types import ModuleType
+from typing import IO, Protocol
+
+import msgspec
+
+from txstore.client.bulk.layout import CSV, FORMATS, JSON_LINES, PARQUET, Layout
+from txstore.client.bulk.records import Record, from_csv, from_json_lines
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.requests import Value
+
+MAX_DEPTH = 900  # a reader of JSON stops at Python's recursion limit
+
+_NOT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
+_NEEDS_QUOTES = re.compile(r'[",\r\n]|^(\\\.)?\Z|^\ufeff').search  # PostgreSQL's COPY ends at a line with \.
+
+
+class Writer(Protocol):
+    """Writes the rows of `Layout.selection`."""
+
+    def add(self, rows: list[list[Value]]) -> bool:
+        """Returns False if it has emptied the file and needs all rows again, which it never does for the first ones."""
+
+    def close(self) -> None: ...
+
+
+def format_of(format: str, name: object) -> str:
+    """Returns the given format, or else that of the file's name. Raises BadRequest."""
+    suffix = PurePath(str(name)).suffix[1:].lower()
+    found = format or (JSON_LINES if suffix == "ndjson" else suffix)
+    if found not in FORMATS:
+        raise BadRequest(f"name the file's format, which is one of {', '.join(FORMATS)}; nothing was asked")
+    return found
+
+
+def reader(format: str, file: IO[bytes]) -> Iterator[Record]:
+    return (parquet().from_parquet if format == PARQUET else from_csv if format == CSV else from_json_lines)(file)
+
+
+def writer(format: str, layout: Layout, file: IO[bytes]) -> Writer:
+    return (parquet().ParquetWriter if format == PARQUET else _Csv if format == CSV else _JsonLines)(layout, file)
+
+
+def parquet() -> ModuleType:
+    try:
+        return importlib.import_module("txstore.client.bulk.parquet")
+    except ModuleNotFoundError as error:
+        raise NotSupported("Parquet needs the package pyarrow: pip install 'txstore[parquet]'") from error
+
+
+class _Csv:
+    def __init__(self, layout: Layout, file: IO[bytes]) -> None:
+        self._file = file
+        self.add([[column.name for column in layout.columns]])
+
+    def add(self, rows: list[list[Value]]) -> bool:
+        self._file.write(_lines(",".join([_field(text) for text in row]) for row in rows))
+        return True
+
+    def close(self) -> None:
+        self._file.flush()
+
+
+class _JsonLines:
+    def __init__(self, layout: Layout, file: IO[bytes]) -> None:
+        self._file = file
+        self._keys = [f"{msgspec.json.encode(column.name).decode()}:" for column in layout.columns]
+
+    def add(self, rows: list[list[Value]]) -> bool:
+        pairs = ([key + _shallow(text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows)
+        self._file.write(_lines(f"{{{','.join(each)}}}" for each in pairs))
+        return True
+
+    def close(self) -> None:
+        self._file.flush()
+
+
+def _shallow(json: str) -> str:
+    """Turns a value into a string if it is nested too deeply for the reader."""
+    if json[0] not in "[{" or json.count("[") + json.count("{") <= MAX_DEPTH:
+        return json
+    depth = max(accumulate(1 if each in "[{" else -1 for each in _NOT_BRACKETS.sub("", json)))
+    return json if depth <= MAX_DEPTH else msgspec.json.encode(json).decode()
+
+
+def _field(text: str | None) -> str:
+    return "" if text is None else '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES(text) else text
+
+
+def _lines(texts: Iterable[str]) -> bytes:
+    return "".join([f"{text}\n" for text in texts]).encode()

@@ -1,0 +1,116 @@
+"""Describes a table's columns, and builds the statements that load and unload its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from txstore.errors import NotFound
+from txstore.protocol.requests import Value
+
+CSV, JSON_LINES, PARQUET = FORMATS = ("csv", "jsonl", "parquet")
+PAGE_ROWS, PAGE_VALUES = 20_000, 200_000
+MAX_BOOLEANS = 1 << 20
+
+DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
+    CASE WHEN pg_basetype(atttypid) = 'bpchar'::regtype AND (
+        WITH RECURSIVE bases (id, length) AS (SELECT atttypid, atttypmod
+            UNION ALL SELECT typbasetype, typtypmod FROM bases JOIN pg_type AS base ON base.oid = id)
+        SELECT max(length) < 0 FROM bases) THEN 'bpchar'
+        ELSE format_type(pg_basetype(atttypid), NULL) END, attgenerated <> '',
+    atthasdef OR attidentity <> '' OR typdefaultbin IS NOT NULL,
+    seqrelid::regclass::text, seqincrement > 0, CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END
+FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
+    LEFT JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+    LEFT JOIN pg_type AS t ON t.oid = atttypid
+    LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+    LEFT JOIN pg_sequence ON pg_basetype(atttypid) IN ('int2', 'int4', 'int8') AND seqrelid = to_regclass(coalesce(
+        replace(substring(pg_get_expr(adbin, adrelid) FROM '^nextval\(''(.*)''::regclass\)$'), '''''', ''''),
+        pg_get_serial_sequence(c.oid::regclass::text, attname)))
+WHERE relkind IN ('r', 'v') AND nspname NOT IN ('pg_catalog', 'information_schema')
+    AND CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname = $1::text
+ORDER BY attnum"""
+
+_LOADED = "txstore_loaded"  # no user's sequence can have this name, which would hide it
+_JSONS = ("json", "jsonb")
+_PLAIN = ("boolean", "smallint", "integer", "bigint", "real", "double precision", "text", "character varying")
+_TIMES = ("timestamp without time zone", "timestamp with time zone")
+
+
+class Column(NamedTuple):
+    """`base` is its type without domains and lengths. Its default may come from a `sequence`, which ends at `end`."""
+
+    name: str
+    sql: str
+    type: str
+    base: str
+    is_generated: bool
+    has_default: bool
+    sequence: str | None
+    rises: bool | None
+    end: int | None
+
+
+class Layout:
+    """`rows` is the result of DESCRIBE for the table's `name` in the catalog. Raises NotFound if it is empty."""
+
+    def __init__(self, name: str, rows: Iterable[list[Value]]) -> None:
+        found = list(rows)
+        if not found:
+            raise NotFound(f"there is no table {name[:80]!r}")
+        self.name, self._sql = name, found[0][0]
+        self.columns = [Column(*row[1:]) for row in found if row[1] is not None]
+        self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(found))
+
+    def loaded(self, names: Collection[str]) -> list[Column]:
+        """Returns the columns that a file with these names decides. The others get their defaults."""
+        return [each for each in self.columns if each.name in names or each.is_generated or not each.has_default]
+
+    def insertion(self, names: Collection[str]) -> list[str]:
+        """Returns the INSERT for a JSON array of records in `$1`, and then one that advances sequences, if needed."""
+        columns = [each for each in self.loaded(names) if not each.is_generated]
+        if not columns:
+            return [f"INSERT INTO {self._sql} SELECT FROM json_array_elements($1::text::json)"]
+        values = ", ".join(f"r.{each.sql}::{each.base}" if each.base in _JSONS else f"r.{each.sql}" for each in columns)
+        head = f"INSERT INTO {self._sql} ({', '.join(each.sql for each in columns)}) OVERRIDING SYSTEM VALUE"
+        insert, counted = f"{head} SELECT {values} FROM {_records(columns)}", [c for c in columns if c.sequence]
+        advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(counted)}) SELECT {', '.join(map(_advance, counted))}"
+        return [insert, advance] if counted else [insert]
+
+    def selection(self, format: str) -> str:
+        """Returns the query whose values a writer of that format takes."""
+        values = (_printed(column, format) for column in self.columns)
+        return f"SELECT {', '.join(values)} FROM {self._sql}"
+
+
+def _records(columns: list[Column]) -> str:
+    """A JSON column is read as text, so that a string in a record is always the value's text."""
+    listed = ", ".join(f"{each.sql} {'text' if each.base in _JSONS else each.type}" for each in columns)
+    return f"json_to_recordset($1::text::json) AS r ({listed})"
+
+
+def _advance(column: Column) -> str:
+    last, sign, within = ("max", ">=", "least") if column.rises else ("min", "<=", "greatest")
+    name = (column.sequence or "").replace("'", "''")
+    loaded = f"(SELECT {last}({column.sql}) AS last FROM {_LOADED}) AS own"
+    setting = f"setval('{name}', {within}(last, '{column.end}'::bigint))"
+    return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {sign} last_value)"
+
+
+def _printed(column: Column, format: str) -> str:
+    name, text = column.sql, f"{column.sql}::text"
+    if column.base == "bpchar":  # the cast drops trailing spaces, and this type has no length that would restore them
+        text = f"(to_json({name}) #>> '{{}}')"
+    if format != JSON_LINES:
+        return name if format == PARQUET and column.base == "bytea" else text
+    if column.base in (*_PLAIN, *_TIMES):
+        return f"to_json({name})::text"
+    if column.base in _JSONS:  # these would read as SQL's NULL, as text, as several lines, or as another text
+        needs_text = rf"""{text} ~ '^(null|"|\s)|\s$|[\n\r]|\\u'"""
+    elif column.base.removesuffix("[]") in _PLAIN:  # only the text shows bounds that do not begin at 1
+        needs_text = f"{text} LIKE '[%'"
+        if column.base == "boolean[]":  # as JSON it has three times its size
+            needs_text += f" OR cardinality({name}) > {MAX_BOOLEANS}"
+    else:
+        return f"to_json({text})::text"
+    return f"(CASE WHEN {needs_text} THEN to_json({text}) ELSE to_json({name}) END)::text"

@@ -1,0 +1,53 @@
+"""Turns a query into requests for its pages. The cursor is all that connects them (docs/loading.md).
+
+A cursor has the snapshot's timestamp, a checksum of the query, and the node's own cursor, which the node checks.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import zlib
+
+import msgspec
+
+from txstore.errors import BadRequest, not_upgraded
+from txstore.protocol.requests import MAX_PAGE_ROWS, SHARD_ENDS, Page, Reply, Request
+
+CURSOR = r"([1-9][0-9]{0,18})\.([0-9a-f]{8})\.([A-Za-z0-9_-]+)"
+
+
+def ask_for_page(request: Request, rows: int, cursor: str, shard: str = "") -> Request:
+    """Changes a request of one SELECT so that it reads the page at `cursor`, or the first one. Raises BadRequest."""
+    if type(rows) is not int or not 1 <= rows <= MAX_PAGE_ROWS:
+        raise BadRequest(f"a page has 1 to {MAX_PAGE_ROWS} rows, not {rows!r:.40}; nothing was asked")
+    if not isinstance(shard, str):
+        raise BadRequest(f"a shard is named by a text such as 's1', not by {shard!r:.40}; nothing was asked")
+    after = b""
+    if cursor:
+        match = re.fullmatch(CURSOR, cursor)
+        if match is None or match[2] != _checksum(request, shard) or len(match[3]) % 4 == 1:
+            words = "the cursor belongs to another query, shard or parameters: begin again"
+            raise BadRequest(words, sqlstate="24000")
+        request.as_of, after = match[1], base64.urlsafe_b64decode(match[3] + "==")
+    request.read_only, request.statements[0].page = True, Page(rows, after, shard)
+    return request
+
+
+def snapshot_of(cursor: str) -> str:
+    """Returns the cursor's timestamp, or "" if the text is no cursor."""
+    return match[1] if (match := re.fullmatch(CURSOR, cursor)) else ""
+
+
+def next_cursor(request: Request, reply: Reply, shard: str = "") -> str:
+    """Returns "" after the last page. Raises NotSupported if an older node has sent the rows of all shards."""
+    following = reply.results[0].next
+    if shard and not following:
+        raise not_upgraded("a read of one shard")
+    after = "" if following == SHARD_ENDS else base64.urlsafe_b64encode(following).decode().rstrip("=")
+    return after and f"{reply.ts}.{_checksum(request, shard)}.{after}"
+
+
+def _checksum(request: Request, shard: str) -> str:
+    (statement,) = request.statements
+    return f"{zlib.crc32(msgspec.msgpack.encode((statement.sql, statement.params, shard), order='sorted')):08x}"

@@ -1,0 +1,234 @@
+"""Implements `Surroundings` for the blocking client, with the caller's thread and blocking sockets.
+
+No method ever suspends, so `run` finishes a coroutine in one step, without an event loop. Every system call releases
+the GIL, so a receive makes only one: the timeout and the minimum size are socket options, which rarely change.
+
+Another thread can cancel any wait (`work.py`). It interrupts a socket by shutting it down. A pause or a dial first runs
+to its end, which takes at most a second.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import queue
+import select
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from txstore.client.surroundings import Address, Surroundings
+from txstore.client.work import interruptible, refuse_cancelled
+
+T = TypeVar("T")
+
+_PIECE_BYTES = 64 << 10
+_LOOK = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)  # combining the flags would cost as much as the system call
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine to completion. It must not await anything that suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    coroutine.close()
+    raise AssertionError("a blocking call suspended")
+
+
+def refuse_gevent() -> None:
+    """Raises RuntimeError if gevent has patched this process. Its sockets ignore the options that limit our waits."""
+    if socket.socket.__module__.startswith("gevent"):
+        raise RuntimeError("txstore's client does not work under gevent; nothing was sent. Use threads or asyncio")
+
+
+class _Daemons:
+    """Starts the client's threads. Debian's Python 3.11 can crash if one is still starting when the program ends
+    (https://github.com/python/cpython/issues/108987)."""
+
+    def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+        atexit.register(self._on_exit)
+
+    def start(self, name: str, target: Callable[..., None], *args: object) -> bool:
+        """Returns False if the program is ending and would not wait for the caller."""
+        with self._lock:
+            if self._is_exiting and threading.current_thread().daemon:
+                return False
+            threading.Thread(target=target, args=args, name=name, daemon=True).start()
+            return True
+
+    def _reset(self) -> None:
+        self._lock, self._is_exiting = threading.RLock(), False
+
+    def _on_exit(self) -> None:
+        with self._lock:
+            self._is_exiting = True
+
+
+_daemons = _Daemons()
+
+
+class Threads(Surroundings):
+    async def sleep(self, seconds: float) -> None:
+        interruptible(lambda: time.sleep(seconds), _let_it_end)
+
+    async def dial(self, address: Address, seconds: float) -> BlockingSocket:
+        return interruptible(lambda: self._dial(address, seconds), _let_it_end)
+
+    def turn(self) -> BlockingTurn:
+        return BlockingTurn()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        if not _daemons.start("txstore client", run, work):
+            work.close()
+
+    def _dial(self, address: Address, seconds: float) -> BlockingSocket:
+        refuse_gevent()
+        deadline = time.monotonic() + seconds
+        failure = OSError(f"{address[0]} has no address")
+        for family, kind, protocol, _, where in _look_up(address, seconds):
+            try:
+                return BlockingSocket(_connected(socket.socket(family, kind, protocol), where, deadline))
+            except OSError as error:
+                failure = error
+        raise failure
+
+
+class BlockingSocket:
+    __slots__ = ("_least", "_seconds", "_socket")
+
+    def __init__(self, connected: socket.socket) -> None:
+        connected.setblocking(True)
+        self._socket = connected
+        self._seconds, self._least = 0.0, 1  # the current socket options; 0 seconds means no timeout
+
+    async def send(self, data: bytes, seconds: float) -> None:
+        refuse_cancelled()
+        sent = self._send_some(data)
+        if sent == len(data):
+            return
+        deadline, rest, writable = time.monotonic() + seconds, memoryview(data)[sent:], select.poll()
+        writable.register(self._socket, select.POLLOUT)
+        while rest:
+            if not interruptible(lambda: writable.poll(_milliseconds(deadline - time.monotonic())), self._interrupt):
+                raise TimeoutError(f"{len(rest)} of {len(data)} bytes were not sent in time")
+            rest = rest[self._send_some(rest) :]
+
+    async def receive(self, seconds: float, least: int = 1) -> bytes:
+        if seconds != self._seconds:
+            self._seconds = seconds
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(seconds))
+        if least != self._least:
+            self._least = least
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least)
+        try:
+            return interruptible(self._receive_some, self._interrupt)
+        except BlockingIOError:
+            raise TimeoutError("nothing came in time") from None
+
+    def is_quiet(self) -> bool:
+        try:
+            self._socket.recv(1, _LOOK)
+        except BlockingIOError:
+            return True
+        except OSError:
+            pass
+        return False
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def abandon(self) -> None:
+        """Closes this process's copy. That sends nothing while the parent keeps the socket open."""
+        self._socket.close()
+
+    def _interrupt(self) -> None:
+        """Wakes the thread that waits on this socket."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def _receive_some(self) -> bytes:
+        return self._socket.recv(_PIECE_BYTES)
+
+    def _send_some(self, data: bytes | memoryview) -> int:
+        try:
+            return self._socket.send(data, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return 0
+
+
+class BlockingTurn:
+    """Blocks the waiter on a lock that `call` releases."""
+
+    __slots__ = ("_closed",)
+
+    def __init__(self) -> None:
+        self._closed = threading.Lock()
+        self._closed.acquire()
+
+    async def wait(self, seconds: float) -> None:
+        patience = max(0.0, min(seconds, threading.TIMEOUT_MAX))
+        interruptible(lambda: self._closed.acquire(timeout=patience), self.call)
+
+    def call(self) -> None:
+        with suppress(RuntimeError):  # a grant and a cancellation may both release the lock
+            self._closed.release()
+
+
+def _let_it_end() -> None:
+    """Does nothing. It serves as the interrupt of waits that end soon anyway."""
+
+
+def _timeval(seconds: float) -> bytes:
+    """Packs a `struct timeval` of at least one microsecond, because zero would disable the timeout."""
+    micros = max(1, int(min(seconds, 86_400.0) * 1_000_000))
+    return struct.pack("ll", *divmod(micros, 1_000_000))
+
+
+def _milliseconds(seconds: float) -> float:
+    """Clamps a timeout for `poll`, which needs a non-negative number that fits in 31 bits."""
+    return max(0.0, min(seconds, 86_400.0)) * 1000
+
+
+def _connected(sock: socket.socket, where: Any, deadline: float) -> socket.socket:
+    """Connects the socket, and closes it if that fails."""
+    try:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.settimeout(max(0.001, deadline - time.monotonic()))
+        sock.connect(where)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def _look_up(address: Address, seconds: float) -> list[Any]:
+    """Calls getaddrinfo. A host name is resolved in a separate thread, because the resolver has no timeout."""
+    host, port = address
+    try:
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        answers: queue.SimpleQueue[list[Any] | OSError] = queue.SimpleQueue()
+    if not _daemons.start(f"look up {host}", _ask_resolver, address, answers):
+        _ask_resolver(address, answers)
+    try:
+        answer = answers.get(timeout=max(0.0, seconds))
+    except queue.Empty:
+        raise TimeoutError(f"the address of {host} was not found in time") from None
+    if isinstance(answer, OSError):
+        raise answer
+    return answer
+
+
+def _ask_resolver(address: Address, answers: queue.SimpleQueue[list[Any] | OSError]) -> None:
+    try:
+        answers.put(socket.getaddrinfo(*address, type=socket.SOCK_STREAM))
+    except OSError as error:
+        answers.put(error)

@@ -1,7 +1,0 @@
-from django.apps import AppConfig
-
-
-class DatabasesConfig(AppConfig):
-    default_auto_field = "django.db.models.BigAutoField"
-    name = "txstore.databases"
-    verbose_name = "Databases"

@@ -1,0 +1,268 @@
+"""Defines the error tree. Each error has a stable `code`, an `outcome` and says whether a retry can help.
+
+    StoreError
+    ├── BadRequest        400  the request's fault; nothing happened          (sqlstate says what)
+    ├── Conflict          409  aborted: conflict, wounded, constraint, expectation
+    ├── LockNotAvailable  409  a row (with NOWAIT) or a named lock is taken; nothing happened
+    ├── LockLost          409  the lease of a named lock has ended; nothing happened
+    ├── SnapshotTooOld    409  a read below the horizon: that history is gone
+    ├── Forbidden         403  it belongs to another user, or needs a permission; nothing happened
+    ├── NotFound          404  no such transaction
+    ├── TooLarge          413  a size limit was exceeded
+    ├── KeyReused         422  the client key belongs to another request
+    ├── TooManyRequests   429  the user has reached a limit on concurrent work; nothing happened
+    ├── Unavailable       503  no quorum, overloaded; certainly did not happen; retryable
+    ├── OutcomeUnknown    504  it may have happened: ask by `transaction`
+    └── ResultsLost            it happened, its rows were lost (Python client only)
+
+An error crosses the wire as `ErrorInfo` and becomes the same class again (`StoreError.of`).
+`outcome` is one of HAPPENED, DID_NOT_HAPPEN, UNKNOWN.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from typing import Any, ClassVar
+
+import msgspec
+
+_log = logging.getLogger("txstore.statements")
+
+HAPPENED = "happened"
+DID_NOT_HAPPEN = "did_not_happen"
+UNKNOWN = "unknown"
+
+MAX_CHARACTERS = 1_000  # longer error messages are shortened
+
+PASSING = (
+    errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EPERM, errno.EACCES,
+    errno.EMFILE, errno.ENFILE, errno.ENOMEM,
+)  # fmt: skip
+"""These errors mean a full or unwritable disk, or a lack of descriptors or memory. The same call succeeds once the
+cause is fixed, so the process can keep running."""
+UNDEFINED_TABLE = "42P01"  # a sqlstate
+TIME_UP = "timed_out"  # the cause of a conflict in which a transaction waited for a lock until near its deadline
+
+
+class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):
+    """Describes a lost conflict. `transaction` is the winner's id, or "". `key` has the primary key values of a row, a
+    prefix of them for a range, or none for the whole `table`. `waited_ms` is the loser's lock wait on that shard.
+    `cause` is wounded, timed_out, table_changed or not_available. `help` is advice for the user."""
+
+    transaction: str = ""
+    table: str = ""
+    key: list[Any] = []
+    waited_ms: int = 0
+    cause: str = ""
+    help: str = ""
+
+
+class ErrorInfo(msgspec.Struct, array_like=True):
+    """Carries a StoreError over the wire. `transaction` is an id or "", and `statement` an index from 0, or -1."""
+
+    code: str
+    message: str
+    sqlstate: str = ""
+    outcome: str = DID_NOT_HAPPEN
+    retryable: bool = False
+    transaction: str = ""
+    statement: int = -1
+    conflict: ConflictInfo | None = None
+    detail: dict[str, Any] = {}
+
+
+def shortened(message: str) -> str:
+    """Cuts the middle out of a long message. A message may quote a huge value, and several nodes keep a copy."""
+    left_out = len(message) - MAX_CHARACTERS
+    return message if left_out <= 0 else f"{message[: MAX_CHARACTERS - 200]} … {left_out} more … {message[-200:]}"
+
+
+class StoreError(Exception):
+    """Every error that a caller can get derives from this class. `info` holds the details."""
+
+    status: ClassVar[int] = 500
+    code: ClassVar[str] = "internal"
+    outcome: ClassVar[str] = DID_NOT_HAPPEN
+    retryable: ClassVar[bool] = False
+    sqlstate: ClassVar[str] = ""
+
+    def __init__(self, message: str, **fields: Any) -> None:
+        message = shortened(message)
+        super().__init__(message)
+        defaults = {"code": self.code, "sqlstate": self.sqlstate, "outcome": self.outcome, "retryable": self.retryable}
+        self.info = ErrorInfo(message=message, **{**defaults, **fields})
+
+    @staticmethod
+    def of(info: ErrorInfo) -> StoreError:
+        """Rebuilds the error that `info` describes. An unknown code gives a plain StoreError. The error gets a copy,
+        because those who handle it add their own transaction and statement."""
+        error = _CLASS_OF_CODE.get(info.code, StoreError)(info.message)
+        error.info = msgspec.structs.replace(info)
+        return error
+
+
+class BadRequest(StoreError):
+    """The request has invalid SQL, types, parameters or structure. Nothing happened, and a retry will fail too."""
+
+    status, code = 400, "bad_request"
+
+
+class NotSupported(BadRequest):
+    """PostgreSQL supports this SQL, but this store does not. The message names the missing feature."""
+
+    code, sqlstate = "not_supported", "0A000"
+
+
+def not_upgraded(what: str) -> NotSupported:
+    """Returns the error for a feature that writes a new format while `is_upgraded` is false."""
+    return NotSupported(f"{what} needs the new version of txstore on every node: finish the upgrade first")
+
+
+class Conflict(StoreError):
+    """The transaction was wounded by another, or timed out waiting for its lock. A retry can help."""
+
+    status, code, sqlstate, retryable = 409, "conflict", "40001", True
+
+
+class ConstraintViolation(StoreError):
+    """A row violates a PRIMARY KEY (23505), NOT NULL (23502) or CHECK (23514) constraint."""
+
+    status, code, sqlstate = 409, "constraint", "23000"
+
+
+class ExpectationFailed(StoreError):
+    """`expect_rows` was not met."""
+
+    status, code, sqlstate = 409, "expectation_failed", "02000"
+
+    @classmethod
+    def of_rows(cls, expected: int, found: int, **fields: Any) -> ExpectationFailed:
+        return cls(f"expected {expected} rows, the statement has {found}", **fields)
+
+
+class TransactionAborted(StoreError):
+    """The transaction was aborted. A fence is final, but an abort by its home while in doubt is `retryable`."""
+
+    status, code, sqlstate = 409, "aborted", "40000"
+
+
+class LockNotAvailable(StoreError):
+    """A statement with NOWAIT met another transaction's lock, or a named lock was not free in time. Nothing happened,
+    and the client never retries it."""
+
+    status, code, sqlstate = 409, "lock_not_available", "55P03"
+
+
+class LockLost(StoreError):
+    """The lease of a named lock has expired or was released, so another may hold the lock. A fenced transaction did
+    not happen. The release of such a lock raises this with the outcome HAPPENED, because its block has run."""
+
+    status, code, sqlstate = 409, "lock_lost", "55000"
+
+    @classmethod
+    def if_missed(cls, error: StoreError, lock: str) -> StoreError:
+        """Takes the error of a statement that expects a lease of this lock. Returns LockLost if it found none."""
+        if not isinstance(error, ExpectationFailed) and error.info.sqlstate != UNDEFINED_TABLE:
+            return error
+        words = f"the lease of the lock {lock!r} has expired or was released, so nothing happened"
+        return cls(f"{words}: take the lock again, and read your data again")
+
+
+class SnapshotTooOld(StoreError):
+    """The requested time is older than the retained history. Nothing was changed; read at a later time."""
+
+    status, code, sqlstate = 409, "snapshot_too_old", "72000"
+
+
+class Forbidden(StoreError):
+    """The user may not do this, for example because another user owns the transaction. Nothing happened."""
+
+    status, code, sqlstate = 403, "forbidden", "42501"
+
+
+class NotFound(StoreError):
+    """The named object does not exist, such as an unknown path or an id from another cluster."""
+
+    status, code = 404, "not_found"
+
+
+class TooLarge(StoreError):
+    """The request is larger than a limit allows (docs/operations.md); nothing happened."""
+
+    status, code, sqlstate = 413, "too_large", "54000"
+
+
+class KeyReused(StoreError):
+    """The client key (`Idempotency-Key`) belongs to another request. Nothing happened; use a new key."""
+
+    status, code, sqlstate = 422, "key_reused", "22023"
+
+
+class TooManyRequests(StoreError):
+    """The user has reached a limit that protects other users. Nothing happened. Wait for `info.detail["retry_after_s"]`
+    seconds, or end other work."""
+
+    status, code, sqlstate, retryable = 429, "too_many_requests", "53400", True
+
+    def __init__(self, message: str, retry_after_s: int = 1, **fields: Any) -> None:
+        super().__init__(message, **{"detail": {"retry_after_s": retry_after_s}, **fields})
+
+
+class Unavailable(StoreError):
+    """The cluster had no quorum, leader or capacity by the deadline. The request certainly did not happen."""
+
+    status, code, sqlstate, retryable = 503, "unavailable", "57P03", True
+
+
+class OutcomeUnknown(StoreError):
+    """The answer was lost, and the transaction may have committed. Ask for the fate of `info.transaction`."""
+
+    status, code, sqlstate, outcome = 504, "outcome_unknown", "08007", UNKNOWN
+
+
+class ResultsLost(StoreError):
+    """The transaction is committed, but the answer with its rows was lost (only the Python client raises it)."""
+
+    status, code, sqlstate, outcome = 500, "results_lost", "08006", HAPPENED
+
+
+class AuthenticationFailed(StoreError):
+    """One side of a connection could not prove that it has the secret."""
+
+    status, code, sqlstate = 401, "unauthenticated", "28000"
+
+
+class Corrupt(Exception):
+    """Durable data is not what was written; the process must stop and say so."""
+
+
+def fault(error: Exception) -> StoreError:
+    """Logs a bug that a statement triggered, and returns the client's error. The node must survive, because clients
+    would send the same statement to the next node and crash them all."""
+    if isinstance(error, MemoryError):  # a helper process has a limit
+        return TooLarge("the statement needs too much memory; nothing happened", sqlstate="53200")
+    _log.error("a statement triggered a bug: %r", error, exc_info=error)
+    words = f"this statement triggers a bug in the store ({type(error).__name__}), which the node's log describes"
+    return StoreError(f"{words}; nothing happened", sqlstate="XX000")
+
+
+class SyncFailed(OSError):
+    """Written data may be lost, and a second sync would not reveal it. The process exits, and rewrites it on
+    restart."""
+
+
+class ReplicaStopped(Exception):
+    """A replica cannot apply an entry of its log. It stops and says why, because it must never skip one."""
+
+
+class StoreDamaged(ReplicaStopped):
+    """The store of a replica does not hold what was written to it: the replica needs another one."""
+
+
+_CLASSES: list[type[StoreError]] = [
+    BadRequest, NotSupported, Conflict, ConstraintViolation, ExpectationFailed, TransactionAborted, Forbidden, NotFound,
+    TooLarge, LockNotAvailable, SnapshotTooOld, KeyReused, TooManyRequests, Unavailable, OutcomeUnknown, ResultsLost,
+    AuthenticationFailed, LockLost,
+]  # fmt: skip
+_CLASS_OF_CODE = {cls.code: cls for cls in _CLASSES}

@@ -1,0 +1,39 @@
+"""Encodes and decodes messages as MessagePack. Each kind of connection has one union of `msgspec.Struct`s.
+
+Data that matches none of these types is refused, so later code never sees another shape. The wire carries no pickles
+and no class names. `frames.py` handles lengths and limits.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from txstore.protocol.frames import FrameError
+
+Message = TypeVar("Message")
+
+
+def _plain(value: Any) -> Any:
+    """Converts a subclass of str, such as Django's SafeString, to a plain string."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    raise TypeError(f"a value of type {type(value).__name__} cannot be sent")
+
+
+class Codec(Generic[Message]):
+    """`types` is a Struct, a union of tagged Structs, or a list of those. A codec is thread-safe."""
+
+    __slots__ = ("_decoder", "encode")
+
+    def __init__(self, types: Any) -> None:
+        self._decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(types)
+        self.encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode  # an object -> bytes
+
+    def decode(self, data: bytes) -> Message:
+        """Raises FrameError unless `data` is exactly one message of these types."""
+        try:
+            return self._decoder.decode(data)
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise FrameError(f"not a message of this protocol: {error}") from error

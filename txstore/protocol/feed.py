@@ -1,0 +1,45 @@
+"""Defines the pages of a change feed, as clients get them (docs/feeds.md)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from txstore.protocol.json_values import value_to_json
+from txstore.protocol.requests import Column, Value
+
+PAGE_CHANGES, MAX_PAGE_CHANGES = 1_000, 10_000
+
+
+class RowChange(msgspec.Struct, array_like=True):
+    """A transaction has changed a row. `before` is None for an insert, and `after` for a delete. Each maps the names of
+    the columns to their values."""
+
+    commit_ts: int
+    before: dict[str, Value] | None
+    after: dict[str, Value] | None
+
+
+class Changes(msgspec.Struct, array_like=True):
+    """Holds one page of a table's changes, in commit order. The next page begins at `position`, and it is ready if this
+    one `has_more`. All later pages have only commits above the timestamp `resolved`."""
+
+    columns: list[Column]
+    changes: list[RowChange]
+    resolved: int
+    position: str
+    has_more: bool = False
+
+
+def page_to_json(page: Changes) -> dict[str, Any]:
+    """Returns the page as REST, server-sent events and webhooks deliver it."""
+
+    def row(values: dict[str, Value] | None) -> dict[str, Value] | None:
+        return values and {each.name: value_to_json(values[each.name], each.type) for each in page.columns}
+
+    changes = [
+        {"commit_ts": str(each.commit_ts), "before": row(each.before), "after": row(each.after)}
+        for each in page.changes
+    ]
+    return {"changes": changes, "resolved": str(page.resolved), "position": page.position, "has_more": page.has_more}

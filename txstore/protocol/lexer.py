@@ -1,0 +1,60 @@
+"""Splits SQL into tokens as PostgreSQL does, except that each character of an operator is a token of its own."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from txstore.errors import TooLarge
+
+LONG_STRING = 2_000  # characters
+
+_TOKEN = re.compile(
+    r"""\s++|--[^\r\n]*+|(?P<comment>/\*)|(?P<token>[eE]'(?:[^'\\]++|\\.|'')*+'?|(?:'[^']*+'?)++|(?:"[^"]*+"?)++
+    |(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)|::|[:$]?\w[\w$]*+|.)""",
+    re.S | re.X,
+)
+_COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
+_LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz")
+
+
+class Token(NamedTuple):
+    word: str  # in lower case, unless it is quoted
+    start: int
+    end: int
+
+
+def is_long_string(word: str) -> bool:
+    return len(word) > LONG_STRING and word.startswith(("'", "e'", "E'", "$"))
+
+
+def tokens_of(sql: str, max_length: int = 0) -> list[Token]:
+    """Leaves out spaces and comments. Raises TooLarge if the text exceeds a `max_length` without its long strings."""
+    found, at, end = [], 0, max_length or len(sql)
+    while match := _TOKEN.match(sql, at):
+        at = match.end()
+        if word := match["token"]:
+            found.append(Token(word if word[-1] in "\"'" else word.translate(_LOWER), match.start(), at))
+            end += len(word) if max_length and is_long_string(word) else 0
+        depth = 1 if match["comment"] else 0
+        while depth and at <= end and (edge := _COMMENT_EDGE.search(sql, at)):
+            depth, at = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]], edge.end()
+        if at > end:
+            raise TooLarge(
+                f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
+            )
+    return found
+
+
+def statements_of(script: str, max_length: int = 0) -> list[list[Token]]:
+    """Returns the tokens of each statement that is not empty."""
+    tokens = tokens_of(script, max_length)
+    ends = [at for at, token in enumerate(tokens) if token.word == ";"]
+    parts = [tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True)]
+    return [part for part in parts if part]
+
+
+def name(word: str) -> str:
+    """Folds and shortens an identifier as PostgreSQL does."""
+    folded = word[1:-1].replace('""', '"') if word[0] == '"' else word.translate(_LOWER)
+    return folded if len(folded) < 16 else folded.encode()[:63].decode(errors="ignore")

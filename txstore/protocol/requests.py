@@ -1,0 +1,409 @@
+"""Defines the requests and replies that Django, the client and the nodes share.
+
+A value is an int, float, str, bool, bytes, aware datetime or None. Arrays and JSON also use lists and dicts of values
+(docs/client.md). A row lists values in column order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime
+from itertools import chain
+from types import NoneType
+from typing import Any
+
+import msgspec
+
+Value = Any
+Params = list[Value] | dict[str, Value]
+
+VALUES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
+"""A single value has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
+
+MAX_DEPTH = 100  # of lists and dicts in a value
+IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
+MAX_STALENESS_MS = 3_600_000
+PAGE_ROWS, MAX_PAGE_ROWS = 5_000, 50_000
+
+ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED = "active", "undecided", "committed", "aborted", "expired"
+
+
+def are_values(values: Collection[Any]) -> bool:
+    """Returns whether these are values, or lists and dicts of them that are not nested too deep. It works level by
+    level, so that Python's own loops see only the lists and dicts."""
+    for _ in range(MAX_DEPTH + 1):
+        kinds = set(map(type, values))
+        if kinds <= VALUES or not kinds <= {*VALUES, list, dict}:
+            return kinds <= VALUES
+        dicts = [each for each in values if type(each) is dict]
+        if not set(map(type, chain.from_iterable(dicts))) <= {str}:
+            return False
+        values = list(chain(*[each for each in values if type(each) is list], *map(dict.values, dicts)))
+    return False
+
+
+class Page(msgspec.Struct, array_like=True, frozen=True):
+    """Asks for the part of a SELECT's result that about `rows` rows of its table give. `after` is the `next` of the
+    previous part, which must have been read at the same timestamp. With a `shard`, only that shard's rows of the table
+    count, and the last part has SHARD_ENDS as its `next`, unlike the answer of an older node, which ignores pages."""
+
+    rows: int
+    after: bytes = b""
+    shard: str = ""
+
+
+SHARD_ENDS = b"\0"
+FIRST_TYPE_ID = 1 << 30
+
+
+class TimeSettings(msgspec.Struct, array_like=True, frozen=True):
+    """Holds the TimeZone (zones.py), DateStyle and IntervalStyle of an SQL session, as PostgreSQL shows them. An empty
+    one stands for UTC, for "ISO, MDY", or for "postgres"."""
+
+    zone: str = ""
+    date_style: str = ""
+    interval_style: str = ""
+
+    @property
+    def shows_iso_dates(self) -> bool:
+        return self.date_style[:3] in ("", "ISO")
+
+
+DEFAULT_TIMES = TimeSettings()
+
+
+class Statement(msgspec.Struct, array_like=True):
+    """`params` is a list for `$1` and `?`, or a dict for `:name`. `expect_rows` is -1 if any count is fine.
+
+    With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `of_program` marks a
+    statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
+    repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
+    The gateway sets it for an INSERT with a long key.
+
+    If it `is_restore`, its rows or definitions were stored before, and are not judged. That needs the cluster secret.
+
+    If it `gets_time`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
+    The first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).
+
+    Four fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
+    If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
+    search path is empty, so every name needs its schema. `times` says how it reads and shows times.
+
+    `now_us` and `statement_us` are the times at which its transaction and it began. The gateway chooses those that
+    are 0. `session` is a JSON object of what the SQL session's functions show (nodes/postgres/setup.sql).
+    """
+
+    sql: str
+    params: Params = []
+    expect_rows: int = -1
+    from_json: bool = False
+    of_program: bool = False
+    in_pages: bool = False
+    page: Page | None = None
+    as_text: bool = False
+    is_described: bool = False
+    is_qualified: bool = False
+    gets_time: bool = False
+    times: TimeSettings = DEFAULT_TIMES
+    is_restore: bool = False
+    now_us: int = 0
+    statement_us: int = 0
+    session: str = ""
+    lock_timeout_ms: int = 0
+
+
+class Request(msgspec.Struct, array_like=True):
+    """Describes a one-shot transaction. Its `conditions` run last, under locks, and have no results. Each expects a
+    lease of the lock that its first parameter names, and fails with LockLost."""
+
+    statements: list[Statement]
+    timeout_ms: int = 10_000
+    read_only: bool | None = None  # None means read-only if all statements are SELECTs
+    key: str = ""  # a UUID; a request happens at most once per key
+    as_of: str = ""  # reads the past at a timestamp, "-5s", or an ISO 8601 time (nodes/gateway/as_of.py)
+    max_staleness_ms: int = 0  # lets a request of SELECTs see data this old, so that nearby replicas can answer
+    session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
+    conditions: list[Statement] = []
+
+
+class Begun(msgspec.Struct, array_like=True, frozen=True):
+    """Describes an open transaction. It is rolled back after `idle_ms` without a call, or `lives_ms` after it began."""
+
+    id: str
+    idle_ms: int
+    lives_ms: int
+
+
+class Column(msgspec.Struct, array_like=True, frozen=True):
+    """Describes a result column. `type` is an SQL type, named as in docs/sql.md. An enum, a composite type, a row type
+    or a domain, and an array of one, also have PostgreSQL's `type_id`. That of a user's type is at least FIRST_TYPE_ID.
+    `modifier` is PostgreSQL's code for a length or a precision."""
+
+    name: str
+    type: str
+    type_id: int = 0
+    modifier: int = -1
+
+
+class Description(msgspec.Struct, array_like=True, frozen=True):
+    """Lists the types of a statement's `parameters`. If it `reads_catalogs`, it uses only PostgreSQL's own tables.
+    `type_ids` maps the positions of parameters to their `type_id` (see `Column`), if they have one."""
+
+    parameters: list[str]
+    reads_catalogs: bool
+    type_ids: dict[int, int] = {}
+
+
+class Result(msgspec.Struct, array_like=True):
+    """Holds one statement's result. `row_count` counts the rows that a SELECT returned or another statement changed.
+    For a statement `from_json`, `json` may hold the whole result instead of the other fields (txstore/protocol/json_values.py).
+    If the statement has asked for a page, `next` is the cursor of the following one, or b"" after the last."""
+
+    columns: list[Column] = []
+    rows: list[list[Value]] = []
+    row_count: int = 0
+    json: bytes = b""
+    next: bytes = b""
+    description: Description | None = None
+
+
+Results = Any
+"""A message accepts a list of `Result`, or the same list as a `msgspec.Raw` that a helper process has encoded."""
+
+
+class Reply(msgspec.Struct, array_like=True):
+    """Answers a committed or read-only request. A timestamp is 0 if none was drawn.
+
+    With `results_lost`, the request committed but its answer was lost, so `results` and `shards` are empty. With
+    `repeated`, this is the reply of an earlier request under the same key, possibly without its results.
+    """
+
+    id: str
+    state: str
+    commit_ts: int
+    attempts: int
+    shards: list[str]
+    results: list[Result]
+    ts: int = 0
+    results_lost: bool = False
+    repeated: bool = False
+
+    @property
+    def session_token(self) -> int:
+        """A request with this token sees everything that this one read or wrote. A token of 0 has no effect."""
+        return max(self.commit_ts, self.ts)
+
+
+class Fate(msgspec.Struct, array_like=True):
+    """Reports the `state` (ACTIVE..EXPIRED) and `outcome` (txstore.errors) of a transaction id or client key.
+
+    `transaction` is the id that committed under a key. A missing record is conclusive only for requests that were first
+    sent after the oracle timestamp `known_since`.
+    """
+
+    id: str
+    state: str
+    outcome: str
+    commit_ts: int = 0
+    reason: str = ""
+    transaction: str = ""
+    known_since: int = 0
+
+
+class Commits(msgspec.Struct, array_like=True):
+    """Holds one page of a home's commits, as `ids` by commit timestamp. A page may be empty although more follow;
+    `next` is the cursor of the next page, or "" after the last. The home has forgotten transactions that began at or
+    before the timestamp `known_since`."""
+
+    ids: dict[int, str]
+    next: str = ""
+    known_since: int = 0
+
+
+class TableColumn(msgspec.Struct, array_like=True, frozen=True):
+    """`default_sql` is the expression of the default, and `default` its value if that is a constant. If
+    `default_is_now`, a new row gets its transaction's time."""
+
+    name: str
+    type: str
+    nullable: bool
+    has_default: bool = False
+    default: Value = None
+    default_is_now: bool = False
+    default_sql: str = ""
+
+
+class Table(msgspec.Struct, array_like=True, frozen=True):
+    """`version` grows when the definition changes. Keys list column names in order, and `checks` constraint names."""
+
+    name: str
+    version: int
+    columns: list[TableColumn]
+    primary_key: list[str]
+    shard_by: list[str]
+    checks: list[str] = []
+
+
+class Definition(msgspec.Struct, array_like=True, frozen=True):
+    """Describes an object of the schema: a table, index, primary key, sequence, foreign key, view, type, domain or
+    schema. The statements of `script` create it as `sql_name`, after the objects whose names it `needs`. A table's
+    script lacks SHARD BY, and an index needs its table first."""
+
+    id: int
+    name: str
+    kind: str
+    version: int
+    sql_name: str
+    script: str
+    needs: list[str]
+    shard_by: list[str]
+
+
+class Shard(msgspec.Struct, array_like=True, frozen=True):
+    """`slots` are [first, last] ranges; `s0` holds the catalog and has none. `members` are the nodes with a replica.
+    `leader` is the answering node's view, or 0 if it knows no leader."""
+
+    name: str
+    slots: list[tuple[int, int]]
+    members: list[int]
+    leader: int = 0
+
+
+class Leadership(msgspec.Struct, array_like=True, frozen=True):
+    """The node `leader` serves the group in `epoch`, the term or ballot."""
+
+    group: str
+    leader: int
+    epoch: int
+
+
+class Nodes(msgspec.Struct, array_like=True, frozen=True):
+    """`leaving` maps each leaving node to its successor, or to 0 for any node with room. `gone` nodes have left."""
+
+    leaving: dict[int, int]
+    gone: list[int]
+
+
+# -- traces of transactions (nodes/reports/trace.py)
+
+NEWEST, SLOW, IN_DOUBT = "newest", "slow", "in_doubt"  # and ABORTED
+FILTERS = (NEWEST, SLOW, ABORTED, IN_DOUBT)
+MAX_TRANSACTIONS = 200
+MAX_NOTES = 500  # in one message
+
+
+class StatementText(msgspec.Struct, array_like=True):
+    """Holds a statement with the types of its parameters, but not their values."""
+
+    sql: str
+    params: list[str] = []
+
+
+class LocksOn(msgspec.Struct, array_like=True, frozen=True):
+    """Counts the keys or prefixes of a table locked in one `mode` (IS, IX, S, SIX, X). 0 means the table itself."""
+
+    table: str
+    mode: str
+    keys: int
+
+
+class Doubt(msgspec.Struct, array_like=True, frozen=True):
+    """The leader `node` of a shard has voted yes, and has waited `for_ms` for the outcome. `waiting` lists up to twenty
+    of the `waiting_count` transactions that wait for the locks."""
+
+    shard: str
+    node: int
+    for_ms: int
+    locks: list[LocksOn]
+    waiting: list[str]
+    waiting_count: int = 0
+
+
+class Decision(msgspec.Struct, array_like=True):
+    """A coordinator group chose this decision in `ballot` at `slot` ("" and 0 if no node remembers them). `held_by`
+    lists the `members` that report having applied it."""
+
+    home: str
+    commit: bool
+    commit_ts: int
+    reason: str
+    ballot: str
+    slot: int
+    held_by: list[int]
+    members: list[int]
+    participants: list[str] = []
+
+
+class Transaction(msgspec.Struct, array_like=True):
+    """Summarizes one attempt. Times are microseconds on the clock of the node `gateway`, or 0 if still to come.
+
+    `state` is ACTIVE, COMMITTED or ABORTED, or UNDECIDED if no answering node knows. `cause` and `code` (txstore.errors)
+    explain an abort, and `retried_as` is the next attempt's id. `left_out` counts the statements that were not kept.
+    `in_doubt` maps each shard that awaits the outcome to the milliseconds since it prepared. The filter in_doubt fills
+    only the id, gateway, times, known `shards`, `in_doubt`, `doubts` and the home's `decision`.
+    """
+
+    id: str
+    gateway: int
+    state: str
+    begun_us: int
+    ended_us: int = 0
+    attempt: int = 1
+    shards: list[str] = []
+    statements: list[StatementText] = []
+    left_out: int = 0
+    commit_ts: int = 0
+    code: str = ""
+    cause: str = ""
+    retried_as: str = ""
+    in_doubt: dict[str, int] = {}
+    doubts: list[Doubt] = []
+    decision: Decision | None = None
+
+    @property
+    def duration_us(self) -> int:
+        """Returns 0 while the transaction is running."""
+        return max(0, self.ended_us - self.begun_us) if self.ended_us else 0
+
+
+class Transactions(msgspec.Struct, array_like=True):
+    """Holds one page. Pass `next` as `after` for the next page; it is "" on the last. `since_us` maps each node to the
+    time since which its records are complete. `silent` lists the nodes that did not answer."""
+
+    transactions: list[Transaction]
+    next: str = ""
+    since_us: dict[int, int] = {}
+    silent: list[int] = []
+
+
+class Step(msgspec.Struct, array_like=True):
+    """Records one step of a transaction (nodes/core/txn/steps.py), timed by the clock of `node`. `group` is "" for the
+    gateway. `node` is 0 for a program's note, which uses the program's clock."""
+
+    at_us: int
+    node: int
+    group: str
+    step: str
+    detail: dict[str, Any] = {}
+
+
+class Note(msgspec.Struct, array_like=True, frozen=True):
+    """A program reports that `group`, such as a database, took a `step` at `at_us` (microseconds since 1970)."""
+
+    id: str
+    at_us: int
+    step: str
+    group: str
+    detail: str = ""
+
+
+class Trace(msgspec.Struct, array_like=True):
+    """Collects all records of an id. `fate` is None if its home did not answer. An id without steps may be older than
+    `since_us`, or known only to a `silent` node (see Transactions)."""
+
+    id: str
+    fate: Fate | None
+    transaction: Transaction | None
+    steps: list[Step]
+    since_us: dict[int, int] = {}
+    silent: list[int] = []

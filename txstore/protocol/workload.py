@@ -1,0 +1,124 @@
+"""Nodes describe their workload with these types: what runs now, what ran lately, and how large the tables are."""
+
+from __future__ import annotations
+
+import msgspec
+
+from txstore.protocol import ids
+
+COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
+"""Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
+CANARY_TABLE = "txstore_canary"
+MAKE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
+OTHER_STATEMENTS = "(other statements)"
+PLANNING, READING, EXECUTING, COMMITTING, IDLE = "planning", "reading", "executing", "committing", "idle in transaction"
+
+
+class Running(msgspec.Struct, array_like=True):
+    """A request or an open transaction at the gateway `node`. `statements` are its current or last ones, shortened.
+
+    `id` is a transaction id. A request without one, such as a read, has an id of the same form that begins with "r".
+    """
+
+    id: str
+    node: int
+    user: int
+    state: str
+    age_ms: int
+    statements: list[str]
+
+
+class Locks(msgspec.Struct, array_like=True):
+    """The transaction `id` holds `count` locks on `shard`, and `held` describes the first few.
+
+    If it has a `blocker`, it has waited `waited_ms` for that transaction to release `wanted`.
+    """
+
+    id: str
+    shard: str
+    count: int
+    held: list[str]
+    blocker: str = ""
+    wanted: str = ""
+    waited_ms: int = 0
+
+
+class StatementCounts(msgspec.Struct, array_like=True):
+    """Totals of one normalized text. Statements of one request run together, so they share its time equally."""
+
+    text: str
+    calls: int = 0
+    rows: int = 0
+    aborts: int = 0
+    total_s: float = 0.0
+    longest_s: float = 0.0  # of a whole request with this statement
+    lock_wait_s: float = 0.0
+
+
+class ShardCounts(msgspec.Struct, array_like=True):
+    """This many statements read or wrote `table` on `shard`."""
+
+    table: str
+    shard: str
+    reads: int = 0
+    writes: int = 0
+
+
+class KeyCounts(msgspec.Struct, array_like=True):
+    """About `calls` statements named this primary key, or this prefix of one."""
+
+    table: str
+    key: str
+    calls: int
+
+
+class Period(msgspec.Struct, array_like=True):
+    """The statistics of the gateway `node` for about ten seconds. `number` grows, also across restarts."""
+
+    node: int
+    number: int
+    statements: list[StatementCounts]
+    shards: list[ShardCounts]
+    keys: list[KeyCounts]
+    age_ms: int = 0  # since its end
+
+
+class TableSize(msgspec.Struct, array_like=True):
+    """The size of `table` in one replica of `shard`. `history_bytes` hold the old versions of rows."""
+
+    table: str
+    shard: str
+    rows: int
+    bytes: int
+    history_bytes: int
+
+
+class Workload(msgspec.Struct, array_like=True):
+    """The answers of all nodes to one question. `left_out` counts younger requests that `running` does not list."""
+
+    running: list[Running] = []
+    locks: list[Locks] = []
+    periods: list[Period] = []
+    sizes: list[TableSize] = []
+    left_out: int = 0
+    silent: list[int] = []
+
+
+class Search(msgspec.Struct, array_like=True, frozen=True):
+    """Selects transactions whose statements contain `statement`, in any case, and that used `table`.
+
+    `key` needs a table. It has the values of the primary key, or of its first columns, as one line of CSV.
+    """
+
+    statement: str = ""
+    table: str = ""
+    key: str = ""
+
+
+def is_transaction(id: str) -> bool:
+    return not id.startswith("r")
+
+
+def owner_of(id: str) -> int:
+    """Returns the user in the id of a `Running`. Raises ValueError for a malformed id."""
+    return ids.owner_of(ids.from_text(id if is_transaction(id) else f"t{id[1:]}"))

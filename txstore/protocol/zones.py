@@ -1,0 +1,89 @@
+"""Converts times for a session's time zone, as PostgreSQL does. Times are microseconds since 1970.
+
+A zone is a name of the IANA database, or a fixed offset in POSIX's form, whose sign is positive west of Greenwich.
+
+*Left out*: POSIX's rules for daylight saving time, and abbreviations such as `PST`.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from functools import cache, lru_cache
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
+
+from txstore.errors import BadRequest, NotSupported
+
+MOST_HOURS = 15
+
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 (it also stands for local times)
+_MICROSECOND = timedelta(microseconds=1)
+_FIRST, _LAST = ((each - _EPOCH) // _MICROSECOND for each in (_EPOCH.replace(1, 1, 3), _EPOCH.replace(9999, 12, 29)))
+_NAME = re.compile(r"(?!posix|right|localtime)[A-Za-z][\w+-]{0,30}(?:/[\w+-]{1,30}){0,2}", re.ASCII)
+_POSIX = re.compile(r"(?:[A-Za-z]{3,9}|<[\d:+-]{3,9}>)?([+-]?)(\d\d?)(?::([0-5]\d))?", re.ASCII)
+_WITH_RULES = re.compile(r"[^,]+(,[JM]?\d[\d./:+-]*){2}", re.ASCII)
+_HOURS = re.compile(r"[+-]?\d\d?(?:\.\d{1,2})?", re.ASCII)
+
+
+def canonical(text: str) -> str:
+    """Returns the name that PostgreSQL shows after SET TIME ZONE. A mere number means hours east of Greenwich.
+    Raises BadRequest."""
+    if _WITH_RULES.fullmatch(text):
+        raise NotSupported("its own rules for daylight saving time: name a zone, such as Europe/Berlin")
+    if _HOURS.fullmatch(text):
+        seconds = round(float(text) * 60) * 60
+        text = f"<{offset_text(seconds)}>{offset_text(-seconds) if seconds else '-00'}"
+    elif not _POSIX.fullmatch(text) and _named(text) is None:
+        text = _spellings().get(text.lower(), text)
+    rules_of(text)
+    return text
+
+
+@cache
+def _spellings() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones()}
+
+
+def _named(name: str) -> tzinfo | None:
+    with suppress(ZoneInfoNotFoundError, ValueError, OSError):
+        return ZoneInfo(name) if _NAME.fullmatch(name) else None
+    return None
+
+
+@lru_cache(maxsize=1024)
+def rules_of(zone: str) -> tzinfo:
+    """Raises BadRequest for an unknown zone."""
+    if (named := _named(zone)) is not None:
+        return named
+    if (found := _POSIX.fullmatch(zone)) is None or int(found[2]) > MOST_HOURS:
+        raise BadRequest(f'invalid value for parameter "TimeZone": "{zone:.80}"', sqlstate="22023")
+    west = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
+    return timezone(west if found[1] == "-" else -west)
+
+
+def offset_at(moment: int, zone: str) -> int:
+    """Returns how many microseconds the zone is ahead of UTC at this moment."""
+    return _offset(_as_datetime(moment).replace(tzinfo=UTC).astimezone(rules_of(zone)))
+
+
+def offset_of_local(local: int, zone: str) -> int:
+    """Does the same for a time on the zone's clocks. If they skip or repeat it, the later possible moment counts."""
+    shown = _as_datetime(local).replace(tzinfo=rules_of(zone))
+    return min(_offset(shown), _offset(shown.replace(fold=1)))
+
+
+def offset_text(seconds: int) -> str:
+    """Returns `+02`, `-03:30` or `+00:53:28`."""
+    minutes, rest = divmod(abs(seconds), 60)
+    text = f"{'-' if seconds < 0 else '+'}{minutes // 60:02d}:{minutes % 60:02d}"
+    return f"{text}:{rest:02d}" if rest else text.removesuffix(":00")
+
+
+def _as_datetime(micros: int) -> datetime:
+    """No zone changes in the first or the last days that a `datetime` can hold."""
+    return _EPOCH + min(max(micros, _FIRST), _LAST) * _MICROSECOND
+
+
+def _offset(moment: datetime) -> int:
+    return (moment.utcoffset() or timedelta()) // _MICROSECOND

@@ -1,0 +1,59 @@
+"""Limits the cores that check passwords, because each check takes one for half a second.
+
+Repeated attempts take turns on one thread with a low priority. All others share half of the cores.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+
+from django.contrib.auth.hashers import PBKDF2PasswordHasher
+from django.utils.encoding import force_str
+
+from nodes.workers.priority import KEEP_PRIORITY
+from txstore.client.work import interruptible
+from txstore.server.accounts import scram
+
+NICENESS = 12
+
+
+def _lower_priority() -> None:
+    """Outside Linux, this would slow down the whole process."""
+    if sys.platform == "linux" and not os.environ.get(KEEP_PRIORITY):
+        with suppress(OSError):
+            os.nice(NICENESS)
+
+
+_background = ThreadPoolExecutor(1, "checks passwords", _lower_priority)
+_foreground = ThreadPoolExecutor(max(1, (os.cpu_count() or 1) // 2), "checks first passwords")
+_is_deferred = ContextVar("txstore.hashing", default=False)
+
+
+@contextmanager
+def in_background(is_deferred: bool) -> Iterator[None]:
+    token = _is_deferred.set(is_deferred)
+    try:
+        yield
+    finally:
+        _is_deferred.reset(token)
+
+
+class Hasher(PBKDF2PasswordHasher):
+    """Computes Django's usual hashes. One that waits for a thread is dropped if its caller hangs up."""
+
+    def encode(self, password: str, salt: str, iterations: int | None = None) -> str:
+        hashed = self._hash(password, salt, iterations)
+        scram.note(hashed, force_str(password, errors="replace"))
+        return hashed
+
+    def _hash(self, password: str, salt: str, iterations: int | None) -> str:
+        hashed = (_background if _is_deferred.get() else _foreground).submit(super().encode, password, salt, iterations)
+        try:
+            return str(interruptible(hashed.result, hashed.cancel))
+        finally:
+            hashed.cancel()  # the caller may have hung up before the wait began

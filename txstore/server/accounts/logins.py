@@ -1,0 +1,45 @@
+"""Serves the admin's pages for logging in and for changing one's own password."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.contrib import admin
+from django.contrib.auth.views import PasswordChangeView
+from django.http import HttpRequest, HttpResponse
+from django.urls import reverse
+from django.views.decorators.debug import sensitive_post_parameters
+
+from txstore.server.accounts.password_forms import COOKIE, COOKIE_S, OwnPasswordForm, browser_cookie
+
+
+class OwnPassword(PasswordChangeView):
+    form_class = OwnPasswordForm
+
+    def get_form(self, form_class: Any = None) -> Any:
+        form = super().get_form(form_class)
+        form.request = self.request
+        return form
+
+
+@sensitive_post_parameters()
+def login(request: HttpRequest) -> HttpResponse:
+    """Shows the theme's log-in page, and marks the browser with a cookie after a successful log-in."""
+    answer = _with_status(request, admin.site.login(request))
+    if request.method == "POST" and answer.status_code == 302:
+        cookie = browser_cookie(request.user.get_username())
+        answer.set_cookie(COOKIE, cookie, COOKIE_S, path=reverse("admin:index"), httponly=True, samesite="Lax")
+    return answer
+
+
+@admin.site.admin_view
+def change_password(request: HttpRequest) -> HttpResponse:
+    done, shown = reverse("admin:password_change_done"), admin.site.each_context(request)
+    return _with_status(request, OwnPassword.as_view(success_url=done, extra_context=shown)(request))
+
+
+def _with_status(request: HttpRequest, answer: HttpResponse) -> HttpResponse:
+    """Sets status 429 if the form refused to check the password after too many wrong ones."""
+    if wait_s := getattr(request, "retry_after_s", 0):
+        answer.status_code, answer.headers["Retry-After"] = 429, str(wait_s)
+    return answer

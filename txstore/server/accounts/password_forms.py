@@ -1,0 +1,90 @@
+"""These forms take a password and limit wrong attempts.
+
+Wrong passwords are counted per user name and address, per address, and per user name. So an attacker soon has to wait,
+while the real user at another address does not. After a log-in, the browser has a signed cookie (logins.py) and its own
+counter, so attackers cannot lock that browser out.
+
+*Invariant*: neither the answer nor its timing reveals whether a user exists. Django hashes the password in both cases.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from typing import Any
+
+from django.core import signing
+from django.core.exceptions import ValidationError
+from django.http import HttpRequest
+from unfold.forms import AdminOwnPasswordChangeForm, AuthenticationForm
+
+from txstore.server.accounts.attempts import Attempt, Limit, address_of
+from txstore.server.accounts.hashing import in_background
+
+PERIOD_S = 300
+USER_AT_ADDRESS = Limit(5, PERIOD_S)
+ADDRESS = Limit(30, PERIOD_S)
+USER = Limit(100, PERIOD_S)
+BROWSER = Limit(10, PERIOD_S)
+COOKIE, COOKIE_S = "txstore-browser", 180 * 86_400
+
+
+def attempt(request: HttpRequest, name: str) -> Attempt:
+    """Returns an attempt at the password of the user `name`, with the limits that apply."""
+    if browser := _browser(request, name):
+        return Attempt((f"browser {browser}", BROWSER))
+    address = address_of(request)
+    return Attempt(
+        (f"user {name} at {address}", USER_AT_ADDRESS), (f"address {address}", ADDRESS), (f"user {name}", USER)
+    )
+
+
+def refuse(request: HttpRequest, wait_s: float) -> ValidationError:
+    """Returns the error for a refused attempt. logins.py then sets status 429."""
+    seconds = math.ceil(wait_s)
+    request.retry_after_s = seconds  # type: ignore[attr-defined]
+    return ValidationError(f"Too many wrong passwords. Try again in {seconds} seconds.", code="too_many")
+
+
+class LoginForm(AuthenticationForm):
+    """Adds the limit on wrong passwords to the theme's form."""
+
+    def clean(self) -> dict[str, Any]:
+        name = self.cleaned_data.get("username")
+        if not name or not self.cleaned_data.get("password"):
+            return self.cleaned_data  # the form says what is missing, and no password was tried
+        one = attempt(self.request, name)
+        if wait_s := one.begin():
+            raise refuse(self.request, wait_s)
+        with in_background(one.is_repeated):
+            cleaned: dict[str, Any] = super().clean()
+        one.succeeded()
+        return cleaned
+
+
+class OwnPasswordForm(AdminOwnPasswordChangeForm):
+    """Limits wrong old passwords, so that somebody who finds an open session cannot guess the password."""
+
+    request: HttpRequest
+
+    def clean_old_password(self) -> str:
+        one = attempt(self.request, self.user.get_username())
+        if wait_s := one.begin():
+            raise refuse(self.request, wait_s)
+        old: str = super().clean_old_password()
+        one.succeeded()
+        return old
+
+
+def browser_cookie(name: str) -> str:
+    """Returns the cookie for a browser in which the user `name` has logged in."""
+    return signing.dumps([name, secrets.token_urlsafe(16)], salt=COOKIE)
+
+
+def _browser(request: HttpRequest, name: str) -> str:
+    """Returns the browser's random id if this user has logged in there before, or else ""."""
+    try:
+        user, browser = signing.loads(request.COOKIES.get(COOKIE, ""), salt=COOKIE, max_age=COOKIE_S)
+    except signing.BadSignature:
+        return ""
+    return str(browser) if user == name else ""

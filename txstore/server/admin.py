@@ -1,0 +1,44 @@
+"""Registers tokens, users, groups and the log of operations in the admin."""
+
+from __future__ import annotations
+
+from django.contrib import admin
+from django.contrib.auth.admin import GroupAdmin, UserAdmin
+from django.contrib.auth.models import Group, User
+from unfold.decorators import display
+from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
+
+from monitoring.admin import ReadOnlyAdmin, moment
+from monitoring.guarded_admin import GuardedAdmin
+from txstore.server.accounts import token_admin as token_admin
+from txstore.server.models import Operation
+
+OUTCOMES = {"happened": "success", "asked": "info", "unknown": "warning", "did_not_happen": "danger"}
+
+admin.site.unregister(User)
+admin.site.unregister(Group)
+
+
+@admin.register(User)
+class Users(UserAdmin, GuardedAdmin):
+    form = UserChangeForm
+    add_form = UserCreationForm
+    change_password_form = AdminPasswordChangeForm
+
+
+@admin.register(Group)
+class Groups(GroupAdmin, GuardedAdmin):
+    pass
+
+
+@admin.register(Operation)
+class Operations(ReadOnlyAdmin):
+    """Lists the actions of operators, newest first."""
+
+    list_display = (moment("at"), "by", "via", "what", "told", "words")
+    list_filter = ("via", "outcome")
+    search_fields = ("by", "what")
+
+    @display(description="outcome", ordering="outcome", label=OUTCOMES)
+    def told(self, row: Operation) -> str:
+        return row.outcome

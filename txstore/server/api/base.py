@@ -1,0 +1,106 @@
+"""The base of every REST endpoint. The type hints of a view's method both validate and document it:
+
+    class SavepointsView(StoreView):
+        @endpoint("savepoint", "Make a savepoint", errors=(409,))
+        def post(self, request: Request, id: TransactionId, body: Savepoint) -> Open: ...
+
+`body` and `query` are subclasses of `fields.Input`, `key` is the header Idempotency-Key, and every other argument is a
+part of the path. The method returns a msgspec Struct (status 200), a `fields.Created` (201) or None (204). A body or a
+reply that is not JSON is a `fields.File`.
+
+*Invariant*: no part of a request is ignored. A query parameter or a key that the method does not take is refused.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, ClassVar, NamedTuple, get_type_hints
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+from rest_framework.response import Response
+from rest_framework.views import APIView
+
+from txstore.errors import BadRequest
+from txstore.server.api import throttles, validation
+from txstore.server.api.fields import Created, File, Input
+from txstore.server.api.permissions import DEFAULT_NEEDS, Needs
+
+Method = Callable[..., Any]
+
+
+class StoreView(APIView):
+    """A view of the REST API. `needs` names the permission that each HTTP method requires."""
+
+    http_method_names = ["get", "head", "post", "put", "patch", "delete", "trace"]
+    needs: ClassVar[Needs] = DEFAULT_NEEDS
+    throttle_scope = throttles.TRANSACTIONS
+
+
+class Endpoint(NamedTuple):
+    """Describes one method of a view. `path` maps the parts of the path to their types."""
+
+    name: str
+    summary: str
+    errors: Sequence[int]
+    examples: Mapping[str, Any]
+    path: dict[str, Any]
+    query: type[Input]
+    body: Any
+    takes_key: bool
+    reply: Any
+
+    def arguments(self, request: Request, path: dict[str, Any]) -> dict[str, Any]:
+        """Returns the validated arguments of the method. Raises BadRequest, TooLarge or NotFound."""
+        meta, found = request.META, {}
+        if "HTTP_TRANSFER_ENCODING" in meta:
+            raise BadRequest("The server does not read a chunked body. Send it with a Content-Length.")
+        if self.takes_key:
+            found["key"] = validation.read_key(meta.get("HTTP_IDEMPOTENCY_KEY"))
+        elif "HTTP_IDEMPOTENCY_KEY" in meta:
+            raise BadRequest("Only a request that runs a transaction takes the header Idempotency-Key.")
+        if self.query is not Input:
+            found["query"] = validation.read_query(request.query_params, self.query)
+        elif meta.get("QUERY_STRING"):
+            validation.read_query(request.query_params, Input)
+        if self.body and issubclass(self.body, File):
+            found["body"] = validation.read_file(request, self.body)
+        elif self.body:
+            found["body"] = validation.read_body(request.data, self.body)
+        return found | {name: validation.read_path(value, self.path[name], name) for name, value in path.items()}
+
+
+def endpoint(
+    name: str, summary: str, *, errors: Sequence[int] = (), examples: Mapping[str, Any] | None = None
+) -> Callable[[Method], Method]:
+    """Turns a view's method into an endpoint. `name` is its OpenAPI operation id, `errors` lists the statuses that do
+    not follow from its arguments, and `examples` maps titles to request bodies."""
+
+    def decorate(method: Method) -> Method:
+        hints = get_type_hints(method, include_extras=True)
+        described = Endpoint(
+            name=name,
+            summary=summary,
+            errors=errors,
+            examples=examples or {},
+            path={part: hints[part] for part in hints if part not in ("request", "query", "body", "key", "return")},
+            query=hints.get("query", Input),
+            body=hints.get("body"),
+            takes_key="key" in hints,
+            reply=hints["return"],
+        )
+
+        @functools.wraps(method)
+        def serve(view: StoreView, request: Request, **path: Any) -> HttpResponse:
+            reply = method(view, request, **described.arguments(request, path))
+            if isinstance(reply, File):
+                return HttpResponse(reply.data, reply.media_type, headers=reply.headers)
+            if isinstance(reply, Created):
+                return Response(reply, status=201, headers={"Location": f"{request.path}/{reply.id}"})
+            return Response(reply, status=204 if reply is None else 200)
+
+        serve.endpoint = described
+        return serve
+
+    return decorate

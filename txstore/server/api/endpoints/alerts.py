@@ -1,0 +1,88 @@
+"""Lists alerts, and accepts the webhook of Alertmanager."""
+
+from __future__ import annotations
+
+import hmac
+from base64 import b64encode
+from typing import Annotated, Literal, Self
+
+import msgspec
+from django.conf import settings
+from django.http import HttpRequest, HttpResponse
+from django.utils import timezone
+from django.views.decorators.csrf import csrf_exempt
+from django.views.decorators.http import require_POST
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from monitoring.alerts import alertmanager, models, pages
+from monitoring.alerts.muting import Muting
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.endpoints.health import Moment
+from txstore.server.api.fields import Page, PageQuery, about
+
+State = Literal["pending", "firing", "resolved"]
+
+
+class Alert(Struct):
+    id: int
+    check: str
+    subject: str
+    source: Literal["txstore", "alertmanager"]
+    state: State
+    severity: Literal["warn", "fail"]
+    words: Annotated[str, about("Says what is wrong.")]
+    advice: Annotated[str, about("Says what to do.")]
+    since: Moment
+    fired_at: Moment | None
+    resolved_at: Moment | None
+    muted: Annotated[str, about("Names the silence or the alert that keeps notifications back; empty if none does.")]
+    acknowledged: Annotated[str, about("Says who has acknowledged the alert, until when and why; may be empty.")]
+    runbook_url: str = ""
+    evidence_url: str = ""
+
+    @classmethod
+    def of(cls, row: models.Alert, muting: Muting) -> Self:
+        more = {
+            "check": row.check_name,
+            "advice": row.advice,
+            "source": "alertmanager" if row.fingerprint else "txstore",
+        }
+        return msgspec.convert(vars(row) | pages.described(row, muting) | more, cls)
+
+
+class Alerts(Page[Alert]):
+    """One page of alerts, newest first."""
+
+
+class AlertQuery(PageQuery):
+    after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), about("The id that ended the previous page.")] = 0
+    state: Annotated[State, about("Without it, the list has the pending and the firing alerts.")] = ""
+
+
+class AlertsView(StoreView):
+    @endpoint("alerts", "List the alerts")
+    def get(self, request: Request, query: AlertQuery) -> Alerts:
+        rows = models.Alert.objects.filter(state=query.state) if query.state else models.Alert.objects.open()
+        rows, muting = rows.filter(id__lt=query.after or fields.MAX_BIGINT), Muting(timezone.now())
+        found = [Alert.of(row, muting) for row in rows[: query.limit + 1]]
+        return Alerts.of(request.path, query, found, lambda alert: alert.id)
+
+
+@csrf_exempt
+@require_POST
+def alertmanager_hook(request: HttpRequest) -> HttpResponse:
+    """Stores the reported alerts. The hook has its own password, so that Alertmanager needs no access to the store."""
+    expected = b"Basic " + b64encode(f"alertmanager:{settings.ALERTMANAGER_PASSWORD}".encode())
+    given = request.headers.get("Authorization", "").encode()
+    if not settings.ALERTMANAGER_PASSWORD or not hmac.compare_digest(given, expected):
+        words = "Log in as alertmanager, with the password in TXSTORE_ALERTMANAGER_PASSWORD.\n"
+        return HttpResponse(words, "text/plain", 401, headers={"WWW-Authenticate": 'Basic realm="txstore"'})
+    try:
+        report = msgspec.json.decode(request.body, type=alertmanager.Report)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        words = f"Nothing was stored, because the body is not a report of Alertmanager of at most 64 KiB: {error}\n"
+        return HttpResponse(words, "text/plain", 400)
+    alertmanager.receive(report, timezone.now())
+    return HttpResponse(status=204)

@@ -1,0 +1,52 @@
+"""Reads one page of a table's change feed (docs/feeds.md). txstore/server/web/events.py turns these pages into a stream."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.protocol.feed import PAGE_CHANGES, page_to_json
+from txstore.server import store
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.endpoints.rows import TableName
+from txstore.server.api.endpoints.transactions import PAST
+from txstore.server.api.fields import Input, Timestamp, about, matching
+
+MOST_WAIT_MS = 20_000
+
+Moment = Annotated[str, matching("[!-~]([ -~]*[!-~])?", f"a position, {PAST}"), Meta(max_length=50_000)]
+
+
+class ChangesQuery(Input):
+    after: Annotated[Moment, about(f"The `position` of a page, or {PAST}. Without it, the feed begins now.")] = ""
+    until: Annotated[Moment, about(f"The page has no later commit than this: {PAST}.")] = ""
+    limit: Annotated[int, Meta(ge=1, le=PAGE_CHANGES)] = PAGE_CHANGES
+    wait_ms: Annotated[int, Meta(ge=0, le=MOST_WAIT_MS), about("Without `until`, wait this long for a change.")] = 0
+
+
+class RowChange(Struct):
+    """`before` is null for an insert, and `after` for a delete."""
+
+    commit_ts: Timestamp
+    before: dict[str, fields.Value] | None
+    after: dict[str, fields.Value] | None
+
+
+class Changes(Struct):
+    """A page of changes, in commit order. With `Accept: text/event-stream`, each page is a server-sent event."""
+
+    changes: list[RowChange]
+    resolved: Annotated[Timestamp, about("All later pages have only commits above this timestamp.")]
+    position: Annotated[str, about("Send this as `after` to get the next page.")]
+    has_more: Annotated[bool, about("The next page is ready.")]
+
+
+class ChangesView(StoreView):
+    @endpoint("changes", "Read one page of a table's changes", errors=(409,))
+    def get(self, request: Request, name: TableName, query: ChangesQuery) -> Changes:
+        cluster = store.on_behalf_of(request.user)
+        page: Any = page_to_json(cluster.changes(name, query.after, query.until, query.limit, query.wait_ms / 1000))
+        return Changes(**page)

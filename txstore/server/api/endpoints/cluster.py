@@ -1,0 +1,126 @@
+"""Shows the cluster's status and its shards, and moves the leader of a group."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from msgspec import Struct
+from rest_framework.request import Request
+
+from txstore.server import store
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Count, NodeNumber, Page, PageQuery, about, matching
+from txstore.server.models import OPERATE
+from txstore.server.operations import audit
+from txstore.server.operations.orders import give
+
+GroupName = Annotated[str, matching("[cs][0-9]+")]
+
+
+class Replica(Struct):
+    node: NodeNumber
+    role: Literal["leader", "candidate", "follower", "stopped"]
+    applied_slot: Count
+    chosen_slot: Count
+    last_slot: Count
+    lag: Count
+    stopped: str
+
+
+class Group(Struct):
+    group: GroupName
+    kind: Literal["coordinator", "shard"]
+    leader: int | None
+    epoch: Count
+    members: Annotated[list[NodeNumber], about("The voters.")]
+    learners: list[NodeNumber]
+    compared_ago_ms: Annotated[int | None, about("The time since the replicas last compared some rows.")]
+    whole_compared_ago_ms: Annotated[int | None, about("The time since they finished comparing all rows.")]
+    replicas: list[Replica]
+
+
+class Node(Struct):
+    node: NodeNumber
+    name: str
+    address: str
+    up: bool
+    ready: Annotated[bool | None, about("The node takes requests.")]
+    error: str
+    version: Annotated[str | None, about("The version of txstore that the node runs.")] = None
+
+
+class InDoubt(Struct):
+    count: Count
+    oldest_ms: Count
+
+
+class Cluster(Struct):  # nodes/reports/status.py produces it as a dictionary; these are its stable fields
+    """The view of one node, including what the other nodes reported to it within a second."""
+
+    node: NodeNumber
+    cluster_id: str
+    waiting: Annotated[list[list[Any]], about("Number, address and incarnation of each node that asks to join.")]
+    leaving: Annotated[list[list[Count]], about("Each leaving node and its successor; 0 means any node with room.")]
+    gone: list[NodeNumber]
+    nodes: list[Node]
+    groups: list[Group]
+    in_doubt: InDoubt
+    aborts: Annotated[dict[str, Count], about("Aborted attempts by cause, since the nodes started.")]
+
+
+class Slots(Struct):
+    first: Count
+    last: Count
+
+
+class Shard(Struct):
+    name: fields.ShardName
+    kind: Literal["system", "user"]
+    slots: list[Slots]
+    members: Annotated[list[NodeNumber], about("The nodes that hold a replica.")]
+    leader: Annotated[int | None, about("The leader, as far as the answering node knows.")]
+
+
+class Shards(Page[Shard]):
+    """One page of the shards."""
+
+
+class ShardQuery(PageQuery):
+    after: fields.ShardName = ""
+
+
+class Leader(fields.Timeout, kw_only=True):
+    node: Annotated[NodeNumber, about("The new leader.")]
+
+
+class Leadership(Struct):
+    group: GroupName
+    leader: NodeNumber
+    epoch: Annotated[Count, about("The leader's term or ballot.")]
+
+
+class ClusterView(StoreView):
+    @endpoint("cluster", "Show nodes, groups, leaders, lag and in-doubt transactions")
+    def get(self, request: Request) -> Cluster:
+        return store.on_behalf_of(request.user).status(wide=True)
+
+
+class ShardsView(StoreView):
+    @endpoint("shards", "List the shards in the order of their numbers")
+    def get(self, request: Request, query: ShardQuery) -> Shards:
+        found = [
+            fields.copied(one, Shard, kind="user" if one.slots else "system", slots=[Slots(*at) for at in one.slots])
+            for one in store.on_behalf_of(request.user).shards()
+            if not query.after or int(one.name[1:]) > int(query.after[1:])
+        ]
+        return Shards.of(request.path, query, found, lambda shard: shard.name)
+
+
+class LeaderView(StoreView):
+    needs = {"PUT": OPERATE}
+
+    @endpoint("transfer_leader", "Make a node the leader of a group", errors=(504,))
+    def put(self, request: Request, group: GroupName, body: Leader) -> Leadership:
+        user, timeout = request.user.get_username(), body.timeout_ms / 1000
+        return fields.copied(give(audit.transfer_leader, [group, body.node], user, "REST", timeout), Leadership)

@@ -1,0 +1,90 @@
+"""Reports whether a transaction committed, and fences one whose outcome is still open."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, Forbidden, NotFound
+from txstore.protocol import ids, requests
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
+from txstore.protocol.workload import is_transaction
+from txstore.server import store
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Timestamp, about, matching, timestamp
+from txstore.server.api.permissions import ENDING, ends_as_operator, refusal
+from txstore.server.models import READ, WRITE
+from txstore.server.operations import audit
+
+KEY_PATTERN = "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}"
+IdOrKey = Annotated[
+    str,
+    matching(f"({fields.ID_PATTERN}|{KEY_PATTERN})"),
+    Meta(title="transaction", description="A transaction id of this cluster, or the Idempotency-Key of a request."),
+]
+
+
+RunningId = Annotated[
+    str,
+    matching(f"[rt]{fields.ID_PATTERN[1:]}"),
+    Meta(title="transaction", description="The id of a transaction, or of a read in the list of running work."),
+]
+
+
+class Ended(Struct):
+    id: RunningId
+    ended: Annotated[bool, about("False if the transaction had already committed, or the read was over.")]
+
+
+class Fate(Struct):
+    id: IdOrKey
+    state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED]
+    outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
+    commit_ts: Timestamp | None
+    reason: str | None
+    transaction: Annotated[str | None, about("The id that was committed under a key.")]
+    known_since: fields.KnownSince | None
+
+    @classmethod
+    def of(cls, fate: requests.Fate) -> Self:
+        known_since = fields.time_of(fate.known_since) if fate.known_since else None
+        return fields.copied(fate, cls, commit_ts=timestamp(fate.commit_ts), known_since=known_since)
+
+
+class FateView(StoreView):
+    needs = {"GET": READ, "DELETE": (READ, *ENDING)}
+
+    @endpoint("end", "End a transaction or a read in progress", errors=(504,))
+    def delete(self, request: Request, id: RunningId) -> Ended:
+        if is_transaction(id) and not any(map(request.user.has_perm, ENDING)):  # its fence writes to a replicated log
+            raise Forbidden(refusal(request, WRITE))
+        if ends_as_operator(request.user, id):
+            return Ended(id, audit.cancel(id, request.user.get_username(), "REST"))
+        return Ended(id, store.on_behalf_of(request.user).cancel(id))
+
+    @endpoint("fate", "Show whether a transaction committed", errors=(504,))
+    def get(self, request: Request, id: IdOrKey) -> Fate:
+        return Fate.of(store.on_behalf_of(request.user).fate(read_id(id)))
+
+
+class FenceView(StoreView):
+    needs = {"POST": ENDING}
+
+    @endpoint("fence", "Make sure that a transaction is committed or will never be", errors=(504,))
+    def post(self, request: Request, id: IdOrKey, body: fields.Nothing) -> Fate:
+        id = read_id(id)
+        if ends_as_operator(request.user, id):
+            return Fate.of(audit.resolve(id, request.user.get_username(), "REST"))
+        return Fate.of(store.on_behalf_of(request.user).fence(id))
+
+
+def read_id(text: str) -> str:
+    """Returns a transaction id or a key in lower case. Raises NotFound if no transaction can have it."""
+    try:
+        (ids.key_of if ids.is_key(text) else ids.from_text)(text)
+    except ValueError as error:
+        raise NotFound(f"There is no transaction {text[:80]!r}: {error}.") from error
+    return text.lower()

@@ -1,0 +1,126 @@
+"""Reports health: the state of every check, the history of state changes, `/healthz` and `/readyz`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Annotated, Literal
+
+import msgspec
+from django.db import DatabaseError, InterfaceError
+from django.http import HttpRequest, HttpResponse
+from django.views.decorators.csrf import csrf_exempt
+from django.views.decorators.http import require_safe
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from monitoring.checks.health import flips, health, verdict
+from monitoring.checks.rules import TITLES
+from monitoring.checks.verdicts import FAIL, STATES
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Page, PageQuery, about
+
+State = Literal[tuple(STATES)]
+CheckName = Literal[tuple(TITLES)]
+Since = Annotated[datetime, Meta(tz=True), about("The time at which the state began.")]
+Moment = Annotated[datetime, Meta(tz=True)]
+
+
+class Finding(Struct):
+    subject: Annotated[str, about("A node, a group, the cluster, or a program that monitors it.")]
+    state: State
+    since: Since
+    words: Annotated[str, about("Describes the latest sample.")]
+
+
+class SubjectForm(Finding):
+    value: Annotated[float | None, about("The latest measurement.")]
+
+
+class ReasonForm(Finding):
+    check: CheckName
+    advice: Annotated[str, about("Says what to do.")]
+
+
+class CheckForm(Struct):
+    """The latest run of one check. `state` and `words` come from its worst subject."""
+
+    check: CheckName
+    title: str
+    enabled: bool
+    every_s: Annotated[float | None, about("Null if the check is off, or if its schedule is not an interval.")]
+    state: State
+    at: Moment | None
+    took_ms: int | None
+    words: str
+    stale: Annotated[bool, about("The check has missed so many runs that its state is unknown.")]
+    subjects: list[SubjectForm]
+
+
+class HealthForm(Struct):
+    """The overall verdict, which has the state of its worst reason."""
+
+    state: State
+    since: Since
+    serves: Annotated[bool, about("The store answers, and every group has a leader.")]
+    reasons: Annotated[list[ReasonForm], about("The worst reason comes first. The list is empty while all is ok.")]
+    checks: list[CheckForm]
+
+
+class FlipForm(Struct):
+    id: int
+    check: str
+    subject: str
+    at: Moment
+    before: State
+    after: State
+    cause: str
+    told_at: Annotated[Moment | None, about("The time at which the webhook accepted the change.")]
+
+
+class FlipPageForm(Page[FlipForm]):
+    """One page of state changes, newest first."""
+
+
+class FlipQuery(PageQuery):
+    limit: Annotated[int, Meta(ge=1, le=500)] = 50
+    after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), about("The id that ended the previous page.")] = 0
+    check: CheckName = ""
+    subject: fields.Text = ""
+
+
+class HealthView(StoreView):
+    @endpoint("health", "Show the state of every health check")
+    def get(self, request: Request) -> HealthForm:
+        return msgspec.convert(health(), HealthForm)
+
+
+class FlipsView(StoreView):
+    @endpoint("health_flips", "List the state changes of the health checks")
+    def get(self, request: Request, query: FlipQuery) -> FlipPageForm:
+        found = flips(query.limit + 1, query.after or None, query.check, query.subject)
+        return FlipPageForm.of(request.path, query, [FlipForm(**flip) for flip in found], lambda flip: flip.id)
+
+
+@csrf_exempt
+@require_safe
+def healthz(request: HttpRequest) -> HttpResponse:
+    return HttpResponse("ok\n", content_type="text/plain")
+
+
+@csrf_exempt
+@require_safe
+def readyz(request: HttpRequest) -> HttpResponse:
+    """Answers 503 if the store cannot serve. The first line has the overall state, and each further line one check.
+    The page needs no token, so it leaves out names, addresses and errors."""
+    try:
+        found = verdict()
+        serves, state = found.serves, found.state
+        checks = {name: each.state for name, each in found.checks.items() if each.is_on or any(each.reasons())}
+    except (DatabaseError, InterfaceError):
+        serves, state, checks = False, FAIL, {"database": FAIL}
+    lines = [f"{state}\t{'ready' if serves else 'not ready'}", *(f"{each}\t{check}" for check, each in checks.items())]
+    text = "\n".join(lines) + "\n"
+    if serves:
+        return HttpResponse(text, content_type="text/plain")
+    return HttpResponse(text, status=503, headers={"Retry-After": "1"}, content_type="text/plain")

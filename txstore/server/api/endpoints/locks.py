@@ -1,0 +1,111 @@
+"""Takes, renews, releases and lists named locks (docs/locks.md). Any web server can take any of these requests."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.client.locks.leases import LEAST_TTL_S, MOST_TTL_S
+from txstore.client.locks.table import MOST_BYTES
+from txstore.errors import NotFound, TooManyRequests
+from txstore.protocol.json_values import time_to_json
+from txstore.server import store
+from txstore.server.api import examples, fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Input, LeaseId, about, matching
+from txstore.server.models import WRITE
+
+LockText = Annotated[str, matching(f"[ -~]{{1,{MOST_BYTES}}}", f"1 to {MOST_BYTES} printable ASCII characters")]
+TtlMs = Annotated[int, Meta(ge=int(LEAST_TTL_S * 1000), le=int(MOST_TTL_S * 1000)), about("How long the lease lasts.")]
+MAX_WAITING = 4  # of one user, because each has one of the threads that the holder needs too
+
+_waiters, _counting = Counter[int](), threading.Lock()
+
+
+class Renewal(Input):
+    ttl_ms: TtlMs = 30_000
+
+
+class LockRequest(Input):
+    name: LockText
+    ttl_ms: TtlMs = 30_000
+    shared: Annotated[bool, about("Other shared holders may have the lock at the same time.")] = False
+    holder: Annotated[LockText, about("Others see this text. The default is the user's name.")] = ""
+    wait_ms: Annotated[int, Meta(ge=0, le=fields.MAX_TIMEOUT_MS), about("How long to wait in the queue.")] = 0
+
+
+class Lease(fields.Created):
+    links = dict.fromkeys(("renew_lease", "release_lease"), "/id")
+
+    id: LeaseId
+    token: Annotated[fields.Timestamp, about("Every later holder gets a greater number.")]
+    ttl_ms: TtlMs
+
+
+class LockQuery(Input):
+    name: Annotated[LockText, about("Shows only this lock.")] = ""
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
+
+
+class Claim(Struct):
+    name: str
+    is_held: Annotated[bool, about("Otherwise it waits.")]
+    is_shared: bool
+    holder: str
+    expires_at: fields.Time
+
+
+class Claims(Struct):
+    """The claims are sorted by name. The holders of a lock come before its queue."""
+
+    results: list[Claim]
+    has_more: bool
+
+
+class LocksView(StoreView):
+    @endpoint("locks", "List who holds named locks, and who waits for them")
+    def get(self, request: Request, query: LockQuery) -> Claims:
+        found = store.on_behalf_of(request.user).locks(query.name, query.limit + 1)
+        shown = [fields.copied(each, Claim, expires_at=time_to_json(each.expires_at)) for each in found[: query.limit]]
+        return Claims(shown, len(found) > query.limit)
+
+    @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
+    def post(self, request: Request, body: LockRequest) -> Lease:
+        cluster, holder = store.on_behalf_of(request.user), body.holder or request.user.get_username()[:70]
+        with _waiting(request.user.pk) if body.wait_ms else nullcontext():
+            lease = cluster.take_lease(body.name, body.ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000)
+        return Lease(lease.id, str(lease.token), body.ttl_ms)
+
+
+class LeaseView(StoreView):
+    needs = {"DELETE": WRITE}
+
+    @endpoint("release_lease", "Release a named lock", errors=(504,))
+    def delete(self, request: Request, id: LeaseId) -> None:
+        if not store.on_behalf_of(request.user).release_lease(id):
+            raise NotFound("You have no such lease: it has expired or was released.")
+
+
+class RenewView(StoreView):
+    @endpoint("renew_lease", "Make the lease of a named lock last longer", errors=(409, 504))
+    def post(self, request: Request, id: LeaseId, body: Renewal) -> None:
+        store.on_behalf_of(request.user).renew_lease(id, body.ttl_ms / 1000)
+
+
+@contextmanager
+def _waiting(user: int) -> Iterator[None]:
+    with _counting:
+        if _waiters[user] >= MAX_WAITING:
+            raise TooManyRequests(f"You already wait for {MAX_WAITING} locks at this server; nothing happened.")
+        _waiters[user] += 1
+    try:
+        yield
+    finally:
+        with _counting:
+            _waiters[user] -= 1

@@ -1,0 +1,83 @@
+"""Lists, adds, removes and replaces nodes.
+
+The cluster has recorded an order by the time it answers. The groups then move in the background, and GET shows their
+progress. Repeating an order changes nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from msgspec import Struct
+from rest_framework.request import Request
+
+from txstore.protocol import requests
+from txstore.server import store
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Input, NodeNumber, about
+from txstore.server.models import OPERATE
+from txstore.server.operations import audit, members
+from txstore.server.operations.orders import give
+
+
+class NodeOrder(Struct):
+    """The state that the cluster has recorded for the node. Its groups move in the background."""
+
+    node: NodeNumber
+    state: Annotated[Literal[members.STATES], about("A waiting node has asked to join.")]
+    successor: Annotated[NodeNumber | None, about("The replacement of a leaving node; null for any node with room.")]
+
+    @classmethod
+    def of(cls, nodes: requests.Nodes, node: int) -> Self:
+        state = members.GONE if node in nodes.gone else members.LEAVING if node in nodes.leaving else members.MEMBER
+        return cls(node, state, nodes.leaving.get(node) or None)
+
+
+class Member(NodeOrder):
+    address: str | None
+    up: bool
+    ready: Annotated[bool, about("The node takes requests.")]
+    groups: Annotated[list[str], about("The groups that have a replica on the node.")]
+
+
+class Nodes(Struct):
+    results: list[Member]
+
+
+class Successor(fields.Timeout, kw_only=True):
+    node: Annotated[NodeNumber, about("The member that takes over the replicas.")]
+
+
+class Removal(Input):
+    fewer_replicas: Annotated[bool, about("Remove the node even if too few remain for all replicas.")] = False
+
+
+class NodesView(StoreView):
+    @endpoint("nodes", "List the members, and the nodes that are joining, leaving or gone")
+    def get(self, request: Request) -> Nodes:
+        status = store.on_behalf_of(request.user).status(wide=True)
+        return Nodes([fields.copied(each, Member) for each in members.members(status)])
+
+
+class NodeView(StoreView):
+    needs = {"PUT": OPERATE, "DELETE": OPERATE}
+
+    @endpoint("add_node", "Add a node that has asked to join", errors=(504,))
+    def put(self, request: Request, node: NodeNumber, body: fields.Timeout) -> NodeOrder:
+        nodes = give(audit.add_node, [node], request.user.get_username(), "REST", body.timeout_ms / 1000)
+        return NodeOrder.of(nodes, node)
+
+    @endpoint("remove_node", "Remove a node; other nodes take over its replicas", errors=(504,))
+    def delete(self, request: Request, node: NodeNumber, query: Removal) -> NodeOrder:
+        nodes = give(audit.remove_node, [node, query.fewer_replicas], request.user.get_username(), "REST")
+        return NodeOrder.of(nodes, node)
+
+
+class SuccessorView(StoreView):
+    needs = {"PUT": OPERATE}
+
+    @endpoint("replace_node", "Replace a node, dead or alive, with another member", errors=(504,))
+    def put(self, request: Request, node: NodeNumber, body: Successor) -> NodeOrder:
+        nodes = give(audit.replace_node, [node, body.node], request.user.get_username(), "REST", body.timeout_ms / 1000)
+        return NodeOrder.of(nodes, node)

@@ -1,0 +1,147 @@
+"""Reads a result page by page, and loads and unloads a table's rows as files (docs/loading.md).
+
+*Invariant*: a request handles one page or one transaction. So the server keeps nothing between requests, and an error
+says what it says everywhere else.
+"""
+
+from __future__ import annotations
+
+import io
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Annotated, Literal
+from urllib.parse import urlencode
+from weakref import WeakValueDictionary
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.client import pages
+from txstore.client.arguments import NOW
+from txstore.client.bulk import confined, formats
+from txstore.client.bulk.layout import CSV, DESCRIBE, FORMATS, JSON_LINES, PAGE_ROWS, PARQUET, Layout
+from txstore.client.bulk.records import Record
+from txstore.errors import TooManyRequests
+from txstore.protocol import requests
+from txstore.protocol.json_values import result_to_json
+from txstore.server import store
+from txstore.server.api import examples, fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.endpoints.transactions import AsOf, Params, Result, Sql, Statement
+from txstore.server.api.fields import Count, File, Input, Timestamp, about, matching
+from txstore.server.api.validation import LARGE_BODY_BYTES
+from txstore.server.models import READ
+
+TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
+FORMAT_OF = {kind: format for format, kind in TYPES.items()}
+FEW_LINES = 1_000  # the web server itself reads a short file with up to this many
+READERS, WAIT_S = 2, 10.0  # this many processes read files at once, and a request waits this long for its turn
+
+TableName = Annotated[fields.Name, Meta(title="table")]
+Cursor = Annotated[str, matching(pages.CURSOR, "the cursor of an earlier page"), Meta(max_length=100_000)]
+
+_readers = threading.BoundedSemaphore(READERS)
+_turns: WeakValueDictionary[int, threading.Semaphore] = WeakValueDictionary()  # by user
+_lock = threading.Lock()
+
+
+class Query(Input):
+    """One SELECT. To get the next page, send the same `sql` and `params` with the reply's `next` as `cursor`."""
+
+    sql: Sql
+    params: Params = []
+    cursor: Cursor | None = None
+    page_rows: Annotated[int, Meta(ge=1, le=requests.MAX_PAGE_ROWS)] = requests.PAGE_ROWS
+    as_of: AsOf = ""
+    timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
+
+
+class ResultPage(Struct):
+    """A part of the result at the snapshot `ts`. It may be empty although more follow."""
+
+    result: Result
+    ts: Timestamp | None
+    next: Annotated[Cursor | None, about("The cursor of the next page; null on the last one.")]
+
+
+class QueriesView(StoreView):
+    needs = {"POST": READ}
+
+    @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
+    def post(self, request: Request, body: Query) -> ResultPage:
+        wanted = requests.Request([Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of)
+        reply = store.on_behalf_of(request.user).submit(pages.ask_for_page(wanted, body.page_rows, body.cursor or ""))
+        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(wanted, reply)
+        return ResultPage(result, fields.timestamp(reply.ts), cursor or None)
+
+
+class Rows(File):
+    """Rows of a table, as /docs/loading describes them."""
+
+    media_types = tuple(FORMAT_OF)
+    described_headers = {
+        "Link": 'The address of the next page, with rel="next". The last page has none.',
+        "Snapshot": "The timestamp of the snapshot. As `as_of`, it gives other tables at the same moment.",
+    }
+
+
+class UnloadQuery(Input):
+    format: Literal[FORMATS] = CSV
+    page_rows: Annotated[int, Meta(ge=1, le=PAGE_ROWS)] = PAGE_ROWS
+    cursor: Cursor = ""
+    as_of: AsOf = ""
+    timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
+
+
+class LoadQuery(Input):
+    timeout_ms: fields.TimeoutMs = 30_000
+
+
+class Loaded(Struct):
+    """All rows of the file are committed."""
+
+    row_count: Count
+
+
+class RowsView(StoreView):
+    @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
+    def get(self, request: Request, name: TableName, query: UnloadQuery) -> Rows:
+        cluster, seconds, file = store.on_behalf_of(request.user), query.timeout_ms / 1000, io.BytesIO()
+        described = cluster.query(DESCRIBE, [name], seconds, pages.snapshot_of(query.cursor) or query.as_of or NOW)
+        layout = Layout(name, described)
+        sql, rows = layout.selection(query.format), min(query.page_rows, layout.page_rows)
+        page = cluster.page(sql, (), query.cursor, rows, seconds, described.session_token)
+        with closing(formats.writer(query.format, layout, file)) as writer:
+            writer.add(page[:])
+        headers = {"Snapshot": str(page.session_token)}
+        if page.next:
+            following = urlencode({**request.query_params.dict(), "cursor": page.next})
+            headers["Link"] = f'<{request.get_full_path().partition("?")[0]}?{following}>; rel="next"'
+        return Rows(TYPES[query.format], file.getvalue(), headers)
+
+    @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))
+    def post(self, request: Request, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
+        records = _records(request.user.pk, FORMAT_OF[body.media_type], body.data)
+        cluster, seconds = store.on_behalf_of(request.user), query.timeout_ms / 1000
+        return Loaded(cluster.load(name, records, batch_rows=0, timeout=seconds, idempotency_key=key))
+
+
+def _records(user: int, format: str, data: bytes) -> list[Record]:
+    """A user queues for a reader with one request at a time, so that others get their turns."""
+    if format != PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= FEW_LINES:
+        return confined.read_here(format, data)
+    with _lock:
+        turn = _turns.setdefault(user, threading.Semaphore())
+    with _waited_for(turn), _waited_for(_readers):
+        return confined.read_apart(format, data)
+
+
+@contextmanager
+def _waited_for(semaphore: threading.Semaphore) -> Iterator[None]:
+    if not semaphore.acquire(timeout=WAIT_S):
+        raise TooManyRequests("Too many files are waiting to be read. Nothing happened.")
+    try:
+        yield
+    finally:
+        semaphore.release()

@@ -1,0 +1,57 @@
+"""Lists what runs now, with its locks and waits."""
+
+from __future__ import annotations
+
+from typing import Annotated, Self
+
+from msgspec import Struct
+from rest_framework.request import Request
+
+from monitoring.workload import running
+from txstore.protocol.ids import node_name
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.endpoints.fates import RunningId
+from txstore.server.api.endpoints.traces import Silent
+from txstore.server.api.fields import Count, TransactionId, about
+
+
+class ShardLocks(Struct):
+    shard: str
+    count: Count
+    held: Annotated[list[str], about("The first few locks.")]
+    blocker: Annotated[TransactionId | None, about("The transaction that it waits for on this shard.")]
+    wanted: str | None
+    waited_ms: Count
+
+
+class RunningWork(Struct):
+    id: RunningId
+    node: str
+    user: str
+    state: str
+    age_ms: Count | None
+    statements: list[str]
+    locks: list[ShardLocks]
+    blocks: Annotated[Count, about("How many transactions wait behind it, directly or not.")]
+
+    @classmethod
+    def of(cls, work: running.Work) -> Self:
+        locks = [fields.copied(each, ShardLocks) for each in work.locks]
+        return fields.copied(work, cls, age_ms=work.age_ms, locks=locks)
+
+
+class Running(Struct):
+    """The transaction that blocks the most others comes first, followed by those that wait behind it."""
+
+    results: list[RunningWork]
+    left_out: Count
+    silent: Silent
+
+
+class RunningView(StoreView):
+    @endpoint("running", "List the transactions and reads in progress")
+    def get(self, request: Request) -> Running:
+        trees, answer = running.now()
+        results = [RunningWork.of(work) for tree in trees for work in tree]
+        return Running(results, answer.left_out, [node_name(node) for node in answer.silent])

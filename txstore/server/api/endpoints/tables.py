@@ -1,0 +1,56 @@
+"""Lists the tables and shows their definitions."""
+
+from __future__ import annotations
+
+from typing import Annotated, Self
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.protocol import requests
+from txstore.protocol.json_values import value_to_json
+from txstore.server import store
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Page, PageQuery, about
+
+
+class Column(Struct):
+    name: str
+    type: str
+    nullable: bool
+    has_default: bool
+    default: fields.Value
+    default_is_now: Annotated[bool, about("A new row gets the time of its transaction.")]
+    default_sql: Annotated[str | None, about("The expression of the default; `default` has only a constant.")]
+
+
+class Table(Struct):
+    name: str
+    version: Annotated[int, Meta(ge=1), about("Rises with each change of the definition.")]
+    columns: Annotated[list[Column], Meta(min_length=1)]
+    primary_key: list[str]
+    shard_by: list[str]
+    checks: Annotated[list[str], about("The names of its CHECK constraints.")]
+
+    @classmethod
+    def of(cls, table: requests.Table) -> Self:
+        columns = [fields.copied(one, Column, default=value_to_json(one.default, one.type)) for one in table.columns]
+        return fields.copied(table, cls, columns=columns)
+
+
+class Tables(Page[Table]):
+    links = {"table": "/results/0/name"}
+
+
+class TablesView(StoreView):
+    @endpoint("tables", "List the tables in bytewise order of their names")
+    def get(self, request: Request, query: PageQuery) -> Tables:
+        found = store.on_behalf_of(request.user).tables(query.after, query.limit + 1)
+        return Tables.of(request.path, query, [Table.of(table) for table in found], lambda table: table.name)
+
+
+class TableView(StoreView):
+    @endpoint("table", "Show a table's definition")
+    def get(self, request: Request, name: Annotated[fields.Name, Meta(title="table")]) -> Table:
+        return Table.of(store.on_behalf_of(request.user).table(name))

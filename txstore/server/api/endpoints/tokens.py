@@ -1,0 +1,114 @@
+"""Creates, lists and revokes API tokens. Users manage their own tokens, and a superuser manages all of them.
+
+*Invariants*: every token expires, and a user has at most MAX_TOKENS. Expired tokens are deleted only when their room is
+needed, because the clock may be ahead.
+*Left out*: the token in the file `api-token`, which `manage.py cluster rotate-token` replaces.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Annotated, Self
+
+from django.conf import settings
+from django.contrib.auth.models import AbstractUser, User
+from django.db import transaction
+from django.db.models import QuerySet
+from django.utils import timezone
+from knox.models import AuthToken
+from knox.settings import CONSTANTS
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.errors import Forbidden, NotFound, TooLarge
+from txstore.protocol.json_values import time_to_json
+from txstore.server.api import examples, fields, throttles
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Input, Page, PageQuery, Time, about, matching
+
+DEFAULT_LIFETIME_S = int(settings.REST_KNOX["TOKEN_TTL"].total_seconds())
+MAX_LIFETIME_S = 366 * 86_400
+MAX_TOKENS = 1_000
+TokenId = Annotated[str, matching(f"[0-9a-f]{{{CONSTANTS.TOKEN_KEY_LENGTH}}}"), Meta(title="token")]
+
+
+class TokenRequest(Input):
+    user: Annotated[fields.Name, about("The token's owner. Only a superuser may name another user.")] = ""
+    lifetime_s: Annotated[int, Meta(ge=1, le=MAX_LIFETIME_S)] = DEFAULT_LIFETIME_S
+
+
+class Token(Struct):
+    id: Annotated[TokenId, about("The first characters of the token.")]
+    user: str
+    created_at: Time
+    expires_at: Time | None
+
+    @classmethod
+    def of(cls, row: AuthToken, **more: str) -> Self:
+        expires_at = time_to_json(row.expiry) if row.expiry else None
+        return cls(row.token_key, row.user.get_username(), time_to_json(row.created), expires_at, **more)
+
+
+class NewToken(Token, fields.Created):
+    links = dict.fromkeys(("token", "revoke_token"), "/id")
+
+    token: Annotated[str, about("Only this reply shows the token. The server keeps its hash.")]
+
+
+class Tokens(Page[Token]):
+    """One page of the tokens, sorted by id."""
+
+
+class TokensView(StoreView):
+    needs, throttle_scope = {}, throttles.TOKENS
+
+    @endpoint("tokens", "List your tokens that have not expired; a superuser sees everybody's")
+    def get(self, request: Request, query: PageQuery) -> Tokens:
+        rows = _visible(request.user).filter(token_key__gt=query.after).order_by("token_key")[: query.limit + 1]
+        return Tokens.of(request.path, query, [Token.of(row) for row in rows], lambda token: token.id)
+
+    @endpoint("make_token", "Create a token", errors=(404,), examples=examples.TOKENS)
+    def post(self, request: Request, body: TokenRequest) -> NewToken:
+        user = _owner(request.user, body.user)
+        with transaction.atomic():
+            owned = AuthToken.objects.filter(user=user)
+            if owned.count() >= MAX_TOKENS:
+                owned.filter(expiry__lt=timezone.now()).delete()
+            if owned.count() >= MAX_TOKENS:
+                raise TooLarge(f"{user.get_username()} has {MAX_TOKENS} tokens: revoke one first.")
+            row, token = AuthToken.objects.create(user, timedelta(seconds=body.lifetime_s))
+        return NewToken.of(row, token=token)
+
+
+class TokenView(StoreView):
+    needs, throttle_scope = {}, throttles.TOKENS
+
+    @endpoint("token", "Show a token without its secret")
+    def get(self, request: Request, id: TokenId) -> Token:
+        return Token.of(_find(request.user, id))
+
+    @endpoint("revoke_token", "Revoke a token")
+    def delete(self, request: Request, id: TokenId) -> None:
+        _find(request.user, id).delete()
+
+
+def _visible(caller: AbstractUser) -> QuerySet[AuthToken]:
+    rows = AuthToken.objects.select_related("user").exclude(expiry__lt=timezone.now())
+    return rows if caller.is_superuser else rows.filter(user=caller)
+
+
+def _find(caller: AbstractUser, id: str) -> AuthToken:
+    """Raises NotFound for another user's token too, so that the caller cannot learn that it exists."""
+    if (row := _visible(caller).filter(token_key=id).first()) is None:
+        raise NotFound(f"There is no token {id!r}.")
+    return row
+
+
+def _owner(caller: AbstractUser, name: str) -> AbstractUser:
+    if name in ("", caller.get_username()):
+        return caller
+    if not caller.is_superuser:
+        raise Forbidden("Only a superuser may create tokens for other users.", sqlstate="")
+    if (user := User.objects.filter(username=name, is_active=True).first()) is None:
+        raise NotFound(f"There is no active user {name[:80]!r}.")
+    return user

@@ -1,0 +1,169 @@
+"""Shows what the nodes remember about transactions: the entries of the list, and the steps of one transaction."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, Literal, Self
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.protocol import requests
+from txstore.protocol.ids import node_name
+from txstore.protocol.json_values import time_to_json
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
+from txstore.server import store
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.endpoints.fates import Fate, IdOrKey, read_id
+from txstore.server.api.fields import Count, Page, PageQuery, Time, Timestamp, TransactionId, about, matching, timestamp
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+KnownSince = Annotated[Time | None, about("The nodes that answered remember everything since this time.")]
+Silent = Annotated[list[str], about("The nodes that did not answer.")]
+
+
+class TransactionQuery(PageQuery):
+    limit: Annotated[int, Meta(ge=1, le=requests.MAX_TRANSACTIONS)] = 50
+    after: Annotated[str, matching("-?[0-9]{1,30}[.]" + fields.ID_PATTERN, "the value in a page's `next`")] = ""
+    filter: Literal[requests.FILTERS] = requests.NEWEST
+    statement: Annotated[str, Meta(max_length=200), about("Text that a statement contains.")] = ""
+    table: Annotated[str, Meta(max_length=200), about("A table that the transaction used.")] = ""
+    key: Annotated[str, Meta(max_length=200), about("A primary key in `table`, with commas between columns.")] = ""
+
+
+class StatementText(Struct):
+    sql: str
+    params: Annotated[list[str], about("The types of the parameters. Their values are not kept.")]
+
+
+class Locks(Struct):
+    table: str
+    mode: str
+    keys: Count
+
+
+class Doubt(Struct):
+    """A shard has prepared the transaction and has not heard the outcome."""
+
+    shard: str
+    for_ms: Count
+    node: str
+    locks: list[Locks]
+    waiting: list[TransactionId]
+    waiting_count: Count
+
+    @classmethod
+    def of(cls, doubt: requests.Doubt) -> Self:
+        locks = [fields.copied(each, Locks) for each in doubt.locks]
+        return fields.copied(doubt, cls, node=node_name(doubt.node), locks=locks)
+
+
+class Decision(Struct):
+    home: str
+    commit: bool
+    commit_ts: Timestamp | None
+    reason: str | None
+    ballot: str | None
+    slot: Count | None
+    held_by: list[str]
+    members: list[str]
+
+    @classmethod
+    def of(cls, decision: requests.Decision) -> Self:
+        held_by, voters = _names(decision.held_by), _names(decision.members)
+        return fields.copied(decision, cls, commit_ts=timestamp(decision.commit_ts), held_by=held_by, members=voters)
+
+
+class RememberedTransaction(Struct):
+    id: TransactionId
+    gateway: str
+    state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED]
+    begun_at: Time | None
+    ended_at: Time | None
+    duration_ms: Annotated[float, Meta(ge=0)] | None
+    attempt: Count
+    shards: list[str]
+    statements: list[StatementText]
+    statements_left_out: Count
+    commit_ts: Timestamp | None
+    code: str | None
+    cause: str | None
+    retried_as: str | None
+    in_doubt: list[Doubt]
+    decision: Decision | None
+
+    @classmethod
+    def of(cls, txn: requests.Transaction) -> Self:
+        return fields.copied(
+            txn,
+            cls,
+            gateway=node_name(txn.gateway),
+            begun_at=_time(txn.begun_us),
+            ended_at=_time(txn.ended_us),
+            duration_ms=txn.duration_us / 1_000 if txn.ended_us else None,
+            statements=[StatementText(each.sql, each.params) for each in txn.statements],
+            statements_left_out=txn.left_out,
+            commit_ts=timestamp(txn.commit_ts),
+            in_doubt=[Doubt.of(doubt) for doubt in sorted(txn.doubts, key=lambda each: each.shard)],
+            decision=txn.decision and Decision.of(txn.decision),
+        )
+
+
+class Transactions(Page[RememberedTransaction]):
+    known_since: KnownSince
+    silent: Silent
+
+    @classmethod
+    def of(cls, path: str, query: TransactionQuery, page: requests.Transactions) -> Self:
+        results = [RememberedTransaction.of(each) for each in page.transactions]
+        return cls(results, query.next_path(path, page.next) if page.next else None, **_coverage(page))
+
+
+class Step(Struct):
+    """One step, timed by the clock of its node. `group` is null for a step of the gateway. `node` is null if a program
+    reported the step, for example for a database."""
+
+    at: Time | None
+    node: str | None
+    group: str | None
+    step: str
+    detail: dict[str, Any]
+
+    @classmethod
+    def of(cls, step: requests.Step) -> Self:
+        detail = {name: timestamp(value) if name == "commit_ts" else value for name, value in step.detail.items()}
+        node = node_name(step.node) if step.node else None
+        return fields.copied(step, cls, at=_time(step.at_us), node=node, detail=detail)
+
+
+class Trace(Struct):
+    """The steps of a transaction in the order of the nodes' clocks. `fate` is null if its home group did not answer."""
+
+    id: TransactionId
+    fate: Fate | None
+    transaction: RememberedTransaction | None
+    steps: list[Step]
+    known_since: KnownSince
+    silent: Silent
+
+
+class TraceView(StoreView):
+    @endpoint("trace", "Show the steps of a transaction", errors=(504,))
+    def get(self, request: Request, id: IdOrKey) -> Trace:
+        trace = store.on_behalf_of(request.user).trace(read_id(id))
+        fate, steps = trace.fate and Fate.of(trace.fate), [Step.of(step) for step in trace.steps]
+        transaction = trace.transaction and RememberedTransaction.of(trace.transaction)
+        return Trace(trace.id, fate, transaction, steps, **_coverage(trace))
+
+
+def _coverage(answer: requests.Trace | requests.Transactions) -> dict[str, Any]:
+    return {"known_since": _time(max(answer.since_us.values(), default=0)), "silent": _names(answer.silent)}
+
+
+def _names(nodes: list[int]) -> list[str]:
+    return [node_name(node) for node in nodes]
+
+
+def _time(at_us: int) -> str | None:
+    return time_to_json(EPOCH + timedelta(microseconds=at_us)) if at_us else None

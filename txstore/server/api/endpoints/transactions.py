@@ -1,0 +1,261 @@
+"""Runs a one-shot transaction, begins an interactive one, and lists past ones.
+
+This file checks only the form of a request. The nodes check everything that needs the catalog.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, Literal, Self
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+from rest_framework.exceptions import PermissionDenied
+from rest_framework.request import Request
+
+from txstore.client import Cluster
+from txstore.client.locks.table import conditions_of
+from txstore.errors import BadRequest, Forbidden
+from txstore.protocol import requests
+from txstore.protocol.json_values import result_to_json, time_to_json
+from txstore.protocol.requests import ACTIVE, COMMITTED
+from txstore.protocol.workload import Search
+from txstore.server import store
+from txstore.server.api import examples, fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.endpoints.traces import TransactionQuery, Transactions
+from txstore.server.api.fields import Count, Input, Time, Timestamp, TransactionId, about, matching, timestamp
+from txstore.server.api.permissions import refusal
+from txstore.server.api.validation import check_text
+from txstore.server.databases.models import NAME_PATTERN
+from txstore.server.databases.transaction import transact
+from txstore.server.models import READ, WRITE
+from txstore.server.tracing.databases import in_callers_trace
+
+MAX_STATEMENTS = 1_000
+ONE_SHOT, INTERACTIVE = "one-shot", "interactive"
+WITHOUT_DATABASE = {"properties": {"statements": {"items": {"not": {"required": ["database"]}}}}}
+WITH_LISTED_PARAMS = {"dependentSchemas": {"database": {"properties": {"params": {"type": "array"}}}}}
+PAST = 'a time with its offset, an age such as "-5s" (ms, s, m or h), or a timestamp from a reply, as a text'
+
+Sql = Annotated[str, Meta(extra_json_schema=fields.NO_NUL)]  # check_text is much faster than a pattern
+Params = list[fields.Value] | dict[str, fields.Value]
+AsOf = Annotated[str, matching("[!-~]([ -~]*[!-~])?", PAST), fields.SHORT, about(f"The moment to read: {PAST}.")]
+
+
+class Statement(Input):
+    """One SQL statement. `params` is a list for `$1` and `?`, or an object for `:name`. With `database`, that
+    registered PostgreSQL database runs the statement, and `params` must be a list."""
+
+    sql: Sql
+    params: Params = []
+    expect_rows: Annotated[Count, Meta(le=fields.MAX_BIGINT), about("Any other row count aborts the request.")] = -1
+    database: Annotated[str, matching(NAME_PATTERN.strip("^$"), "the name of a registered database")] = ""
+
+    def checked(self, number: int) -> requests.Statement:
+        """Returns the statement for the store. Raises BadRequest for a value that cannot be sent there."""
+        if not self.sql.strip():
+            raise BadRequest('"sql" is empty.', sqlstate="42601", statement=number)
+        check_text(self.sql, '"sql"', number)
+        if isinstance(self.params, list):
+            for place, value in enumerate(self.params, 1):
+                _check_value(value, place, number)
+        elif self.database:
+            raise BadRequest('"params" must be a list (for $1) in a statement with "database".', statement=number)
+        else:
+            for name, value in self.params.items():
+                check_text(name, "The name of a parameter", number)
+                _check_value(value, name[:80], number)
+        return requests.Statement(self.sql, self.params, self.expect_rows, from_json=True)
+
+
+class Statements(Input):
+    rules = {"allOf": [WITHOUT_DATABASE]}
+
+    statements: Annotated[list[Statement], Meta(min_length=1, max_length=MAX_STATEMENTS)]
+    timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
+
+    def checked(self) -> list[requests.Statement]:
+        return [each.checked(number) for number, each in enumerate(self.statements)]
+
+    def databases(self) -> list[str]:
+        """Returns the database of each statement; "" stands for txstore's own tables."""
+        return [each.database for each in self.statements]
+
+
+class OneShot(Statements):
+    """All statements happen together, or none of them. `as_of` reads the past, and `max_staleness_ms` lets a nearby
+    replica answer with data of at most that age. Both apply only to SELECTs on txstore's own tables."""
+
+    rules = {
+        "allOf": [{"properties": {"statements": {"items": WITH_LISTED_PARAMS}}}],
+        "dependentSchemas": dict.fromkeys(("as_of", "max_staleness_ms", "fence"), WITHOUT_DATABASE),
+    }
+
+    mode: Literal[ONE_SHOT] = ONE_SHOT
+    read_only: Annotated[bool | None, about("true allows only SELECT. A request of SELECTs is read-only anyway.")] = (
+        None
+    )
+    as_of: AsOf = ""
+    max_staleness_ms: Annotated[int, Meta(ge=1, le=requests.MAX_STALENESS_MS)] = 0
+    session_token: Annotated[Timestamp, about("The request sees all that the reply with this token saw and did.")] = ""
+    fence: fields.Fence = ""
+
+    def request(self, key: str) -> requests.Request:
+        """Returns the request for the store, or raises BadRequest."""
+        token = int(self.session_token or 0)
+        if token > fields.MAX_BIGINT:
+            raise BadRequest('"session_token" is out of range: this store did not issue it.', sqlstate="22003")
+        if (self.as_of or self.max_staleness_ms) and any(self.databases()):
+            raise BadRequest('"as_of" and "max_staleness_ms" are for txstore\'s own tables, not for a "database".')
+        if self.fence and any(self.databases()):
+            raise BadRequest('"fence" is for txstore\'s own tables, not for a "database".')
+        past = {"as_of": self.as_of, "max_staleness_ms": self.max_staleness_ms}
+        return requests.Request(self.checked(), self.timeout_ms, self.read_only, key, session_token=token, **past)
+
+
+class Begin(Input):
+    """Begins an interactive transaction, whose statements follow in separate requests."""
+
+    mode: Literal[INTERACTIVE]
+    age: Annotated[fields.Age, about("The age from an aborted attempt's error. The retry keeps its priority.")] = ""
+    timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
+
+
+class Transaction:
+    """The body of `POST transactions`. Its `mode` chooses the variant."""
+
+    variants = (OneShot, Begin)
+
+    @staticmethod
+    def choose(data: Any) -> type[Input]:
+        mode = data.get("mode", ONE_SHOT) if isinstance(data, dict) else ONE_SHOT
+        if mode not in (ONE_SHOT, INTERACTIVE):
+            raise BadRequest(f'"mode" must be "{ONE_SHOT}" or "{INTERACTIVE}".')
+        return Begin if mode == INTERACTIVE else OneShot
+
+
+class Result(Struct):  # txstore/protocol/json_values.py produces it, because nodes render large results themselves
+    """The result of one statement. `row_count` counts the rows that it returned or changed."""
+
+    columns: list[str]
+    rows: list[list[Annotated[Any, about(f"{fields.VALUES} A registered database may return any JSON.")]]]
+    row_count: Count
+
+
+class Reply(Struct):
+    """The transaction committed. If it only read, `id` is empty and `attempts` is 0."""
+
+    links = dict.fromkeys(("fate", "fence"), "/id")
+
+    id: Annotated[str, matching(f"({fields.ID_PATTERN})?")]
+    state: Literal[COMMITTED]
+    commit_ts: Timestamp | None
+    ts: Timestamp | None
+    session_token: Timestamp | None
+    attempts: Count
+    shards: list[fields.ShardName]
+    results: list[Result]
+    results_lost: Annotated[bool | UnsetType, about("It committed, but its results were lost on the way.")] = UNSET
+    repeated: Annotated[bool | UnsetType, about("An earlier request with the same key committed it.")] = UNSET
+
+    @classmethod
+    def of(cls, reply: requests.Reply) -> Self:
+        return cls(
+            id=reply.id,
+            state=reply.state,
+            commit_ts=timestamp(reply.commit_ts),
+            ts=timestamp(reply.ts),
+            session_token=timestamp(reply.session_token),
+            attempts=reply.attempts,
+            shards=reply.shards,
+            results=[result_to_json(result) for result in reply.results],
+            results_lost=reply.results_lost or UNSET,
+            repeated=reply.repeated or UNSET,
+        )
+
+
+class Begun(fields.Created):
+    links = dict.fromkeys(("run_statements", "savepoint", "commit", "rollback", "fate"), "/id")
+
+    id: TransactionId
+    state: Literal[ACTIVE]
+    expires_at: Annotated[Time, about("The transaction is rolled back then, unless a request arrives first.")]
+    idle_ms: Annotated[Count, about("The transaction is rolled back when it has been idle for this long.")]
+    lives_ms: Annotated[Count, about("The transaction is rolled back this long after it began.")]
+
+
+class TransactionsView(StoreView):
+    needs = {"GET": READ, "POST": READ}
+
+    @endpoint("transactions", "List the transactions that the nodes remember")
+    def get(self, request: Request, query: TransactionQuery) -> Transactions:
+        search = Search(query.statement, query.table, query.key)
+        page = store.on_behalf_of(request.user).transactions(query.filter, query.limit, query.after, search=search)
+        return Transactions.of(request.path, query, page)
+
+    @endpoint(
+        "transact",
+        "Run a transaction in one request, or begin an interactive one",
+        errors=(409, 422, 504),
+        examples=examples.TRANSACTIONS,
+    )
+    def post(self, request: Request, body: Transaction, key: str) -> Reply | Begun:
+        return _begin(request, body, key) if isinstance(body, Begin) else _run(request, body, key)
+
+
+def _run(request: Request, body: OneShot, key: str) -> Reply:
+    """Runs a one-shot transaction. It is read-only if the user may not write."""
+    wanted, databases, may_write = body.request(key), body.databases(), request.user.has_perm(WRITE)
+    if not may_write:
+        wanted.read_only = True
+    try:
+        if any(databases):
+            with in_callers_trace(request.META):
+                done = transact(request.user, wanted, databases)
+            return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
+        cluster, wanted.conditions = store.on_behalf_of(request.user), conditions_of(body.fence)
+        return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
+    except BadRequest as error:
+        if may_write or error.info.sqlstate != "25006":
+            raise
+        raise Forbidden(refusal(request, WRITE)) from error
+
+
+def _read(cluster: Cluster, wanted: requests.Request) -> requests.Reply:
+    """Ignores the key of a read, because it would make the read take locks. A write keeps its key: it may have
+    committed while the user still had the right."""
+    try:
+        return cluster.submit(msgspec.structs.replace(wanted, key=""))
+    except BadRequest as error:
+        if not wanted.key or error.info.sqlstate != "25006":
+            raise
+    return cluster.submit(wanted)
+
+
+def _begin(request: Request, body: Begin, key: str) -> Begun:
+    if key:
+        raise BadRequest("An interactive transaction takes no Idempotency-Key. Ask for its outcome by its id.")
+    if not request.user.has_perm(WRITE):
+        raise PermissionDenied(refusal(request, WRITE))
+    begun = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
+    expires_at = datetime.now(UTC) + timedelta(milliseconds=min(begun.idle_ms, begun.lives_ms))
+    return Begun(begun.id, ACTIVE, time_to_json(expires_at), idle_ms=begun.idle_ms, lives_ms=begun.lives_ms)
+
+
+def _check_value(value: Any, which: int | str, statement: int) -> None:
+    if isinstance(value, int):
+        if not fields.MIN_BIGINT <= value <= fields.MAX_BIGINT:
+            raise BadRequest(f"Parameter {which!r} is out of range.", sqlstate="22003", statement=statement)
+    elif isinstance(value, str):
+        check_text(value, f"Parameter {which!r}", statement)
+    elif value is not None and not isinstance(value, float) and not _is_sendable(value):
+        words = f"Parameter {which!r} nests too deep, or holds a number or a text that no column can."
+        raise BadRequest(words, sqlstate="22P02", statement=statement)
+
+
+def _is_sendable(value: Any) -> bool:
+    try:
+        return requests.are_values([value]) and bool(msgspec.msgpack.encode(value))
+    except (OverflowError, RecursionError, UnicodeError):
+        return False

@@ -1,0 +1,130 @@
+"""Base classes and field types that the bodies and replies of several endpoints share."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, ClassVar, Generic, Self, TypeVar, get_args, get_type_hints
+from urllib.parse import urlencode
+
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from txstore.client.locks.table import LEASE_PATTERN
+from txstore.protocol import ids
+from txstore.protocol.json_values import time_to_json
+
+MIN_BIGINT, MAX_BIGINT = -(2**63), 2**63 - 1
+DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS = 10_000, 60_000
+ID_PATTERN = "t[a-z2-7]{40}"
+NO_NUL = {"pattern": r"^[^\u0000]*$"}
+VALUES = "An SQL value. [REST](/docs/rest#values) shows the JSON form of each SQL type."
+
+Entry = TypeVar("Entry")
+
+
+def about(description: str) -> Meta:
+    """Describes a field in the OpenAPI document."""
+    return Meta(description=description)
+
+
+def matching(pattern: str, must_be: str = "") -> Meta:
+    """Requires the whole text to match. `must_be` completes the error message '"field" must be …'."""
+    return Meta(pattern=rf"^{pattern}\Z", extra={"must_be": must_be})  # `$` would accept a trailing newline
+
+
+SHORT = Meta(max_length=1_000)  # an unbounded pattern needs it, because matching megabytes holds the GIL for long
+Count = Annotated[int, Meta(ge=0)]
+Text = Annotated[str, Meta(pattern=r"^[^\u0000\ud800-\udfff]*\Z"), SHORT]
+Name = Annotated[Text, Meta(min_length=1)]
+Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+Timestamp = Annotated[str, matching("[1-9][0-9]{0,18}", "a timestamp from a reply, as a text")]
+TimeoutMs = Annotated[int, Meta(ge=1, le=MAX_TIMEOUT_MS)]
+TransactionId = Annotated[str, matching(ID_PATTERN), Meta(title="transaction")]
+NodeNumber = Annotated[int, Meta(ge=1, le=ids.MAX_NODE)]
+ShardName = Annotated[str, matching("s[0-9]{1,3}", "the name of a shard")]
+Age = Annotated[str, matching("[0-9a-f]{64}", "the age from an error: 64 hexadecimal digits")]
+LeaseId = Annotated[str, matching(LEASE_PATTERN, "the id of a lease"), Meta(title="lease")]
+Fence = Annotated[LeaseId, about("The transaction commits only while this lease of a lock lasts.")]
+KnownSince = Annotated[Time, about("The answer holds for requests that were first sent after this time.")]
+Value = Annotated[
+    Any,
+    Meta(description=VALUES, extra_json_schema={"type": ["string", "number", "boolean", "null", "array", "object"]}),
+]
+
+
+class Input(Struct, forbid_unknown_fields=True):
+    """A request body or a query string. A default of "", 0 or -1 means that the caller left the field out."""
+
+    rules: ClassVar[dict[str, Any]] = {}  # JSON Schema that documents rules which span several fields
+
+
+class Nothing(Input):
+    """The request has no body, or an empty object."""
+
+
+class Timeout(Input):
+    timeout_ms: TimeoutMs = DEFAULT_TIMEOUT_MS
+
+
+class Created(Struct):
+    """A reply with status 201. Its `Location` is the request's path, followed by the reply's field `id`."""
+
+
+class File(Struct):
+    """A body or a reply that is not JSON, but one of the `media_types`. A reply may have the `described_headers`."""
+
+    media_types: ClassVar[tuple[str, ...]] = ()
+    described_headers: ClassVar[dict[str, str]] = {}
+
+    media_type: str
+    data: bytes
+    headers: dict[str, str] = {}
+
+
+class PageQuery(Input):
+    """Asks for one page. Lists are sorted by a key that never changes, so pages neither repeat nor skip entries."""
+
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
+    after: Annotated[Name, about("The name or id that ended the previous page.")] = ""
+
+    def next_path(self, path: str, after: object) -> str:
+        """Returns the address of the page that starts behind `after`."""
+        filters = {name: value for name, value in asdict(self).items() if value and name not in ("limit", "after")}
+        return f"{path}?{urlencode({**filters, 'limit': self.limit, 'after': after})}"
+
+
+class Page(Struct, Generic[Entry]):
+    results: list[Entry]
+    next: Annotated[str | None, about("The path of the next page; null on the last one.")]
+
+    @classmethod
+    def of(cls, path: str, query: PageQuery, found: Sequence[Entry], key: Callable[[Entry], object]) -> Self:
+        """Builds a page. Fetch `query.limit + 1` entries: the extra one shows that another page follows."""
+        shown = list(found[: query.limit])
+        return cls(shown, query.next_path(path, key(shown[-1])) if len(found) > query.limit else None)
+
+
+def timestamp(ts: int) -> str | None:
+    """Returns a timestamp as a string, because JSON's numbers are not exact enough. 0 becomes None."""
+    return str(ts) if ts else None
+
+
+def time_of(ts: int) -> str:
+    """Returns the wall time of an oracle timestamp in ISO 8601."""
+    return time_to_json(ids.time_at(ts))
+
+
+def copied(source: object, kind: type[Entry], /, **given: Any) -> Entry:
+    """Builds a reply from the attributes of `source` that have the same names, except for the `given` fields. The store
+    writes 0 or "" for a missing value, which becomes null in the fields that allow null."""
+    for name, is_nullable in _nullable(kind).items():
+        if name not in given:
+            value = getattr(source, name)
+            given[name] = value or None if is_nullable else value
+    return kind(**given)
+
+
+@functools.cache
+def _nullable(kind: type) -> dict[str, bool]:
+    return {name: type(None) in get_args(hint) for name, hint in get_type_hints(kind).items()}

@@ -1,0 +1,155 @@
+"""Builds the OpenAPI document from the types of the endpoints.
+
+A reply type may have `links`, which maps other operations to the JSON pointer of the value for their path.
+"""
+
+from __future__ import annotations
+
+from types import NoneType
+from typing import Any, get_args
+
+import msgspec
+from drf_spectacular.generators import SchemaGenerator
+from drf_spectacular.openapi import AutoSchema
+
+from txstore.once import once
+from txstore.server.api import errors
+from txstore.server.api.base import Endpoint
+from txstore.server.api.examples import PROBLEMS
+from txstore.server.api.fields import Created, File
+
+Schema = dict[str, Any]
+
+JSON, REF = "application/json", "#/components/schemas/{name}"
+COMMON_ERRORS = (400, 401, 403, 429, 500, 503)
+TEXT = {"type": "string"}
+ADDRESS = {"schema": {"type": "string", "format": "uri-reference"}}
+RETRY_AFTER = {"Retry-After": {"schema": {"type": "integer", "minimum": 1}, "required": True}}
+HEADERS: dict[int, Schema] = {
+    201: {"Location": {**ADDRESS, "required": True}},
+    401: {"WWW-Authenticate": {"schema": {"type": "string"}, "required": True}},
+    429: RETRY_AFTER,
+    503: RETRY_AFTER,
+    504: {"Location": ADDRESS},
+}
+KEY_HEADER = {
+    "name": "Idempotency-Key",
+    "in": "header",
+    "schema": {"type": "string", "format": "uuid"},
+    "description": "A request happens at most once under one key. A repeat gets the first outcome.",
+}
+
+_components: dict[str, Schema] = {}
+
+
+def _open(name: str, summary: str, *statuses: int, kind: str = "text/plain") -> Schema:
+    """Describes a path that needs no token."""
+    content = {kind: {"schema": {"type": "object" if kind == JSON else "string"}}}
+    answers = {str(status): {"description": "", "content": content} for status in statuses}
+    return {"get": {"operationId": name, "summary": summary, "security": [{}], "responses": answers}}
+
+
+OPEN_PATHS = {
+    "/healthz": _open("healthz", "Does the web server run?", 200),
+    "/readyz": _open("readyz", "Can the store serve? A line for each check.", 200, 503),
+    "/metrics": _open("metrics", "The metrics of the cluster, for Prometheus.", 200),
+    "/api/schema/": _open("schema", "This document.", 200, kind=JSON),
+    "/api/docs/": _open("docs", "This document as a page.", 200, kind="text/html"),
+}
+
+
+@once
+def document() -> Schema:
+    """Returns the OpenAPI document, which each process builds once."""
+    found: Schema = SchemaGenerator().get_schema(request=None, public=True)
+    found["paths"].update(OPEN_PATHS)
+    found["components"] = {
+        "responses": {f"Error{status}": _error(status) for status in errors.STATUSES},
+        "schemas": dict(sorted(_components.items())),
+        "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer"}},
+    }
+    return found
+
+
+class EndpointSchema(AutoSchema):
+    """Describes each method that has `@endpoint` to drf-spectacular."""
+
+    def get_operation(self, path: str, path_regex: str, path_prefix: str, method: str, registry: Any) -> Schema | None:
+        described = getattr(getattr(self.view, method.lower()), "endpoint", None)
+        return described and _operation(described) | {"tags": [path.removeprefix("/api/v1").split("/")[1]]}
+
+
+def _operation(described: Endpoint) -> Schema:
+    replies = dict(_reply(kind, described.summary) for kind in get_args(described.reply) or [described.reply])
+    failures = {*COMMON_ERRORS, *described.errors, *([404] if described.path else [])}
+    found = {"operationId": described.name, "summary": described.summary, "parameters": _parameters(described)}
+    failures |= {413, 415} if described.body else set()
+    if described.body and issubclass(described.body, File):
+        found["requestBody"] = {"content": _files(described.body), "required": True}
+    elif described.body:
+        examples = {
+            title.replace(" ", "-"): {"summary": title, "value": body} for title, body in described.examples.items()
+        }
+        content = {JSON: {"schema": _schema(described.body), "examples": examples}}
+        is_optional = _components[described.body.__name__].get("required") == []
+        found["requestBody"] = {"content": content, "required": not is_optional}
+    replies |= {str(status): {"$ref": f"#/components/responses/Error{status}"} for status in sorted(failures)}
+    return found | {"security": [{"bearer": []}], "responses": replies}
+
+
+def _parameters(described: Endpoint) -> list[Schema]:
+    path = described.path.items()
+    found = [{"name": name, "in": "path", "required": True, "schema": _schema(kind)} for name, kind in path]
+    _schema(described.query)
+    query = _components.pop(described.query.__name__)
+    for name, schema in query["properties"].items():
+        found.append({"name": name, "in": "query", "required": name in query["required"], "schema": schema})
+    found = [each | {"description": each["schema"].pop("description", "")} for each in found]
+    return [*found, KEY_HEADER] if described.takes_key else found
+
+
+def _reply(kind: type, summary: str) -> tuple[str, Schema]:
+    if kind is NoneType:
+        return "204", {"description": summary}
+    if issubclass(kind, File):
+        headers = {name: {"description": words, "schema": TEXT} for name, words in kind.described_headers.items()}
+        return "200", {"description": summary, "content": _files(kind), "headers": headers}
+    status = 201 if issubclass(kind, Created) else 200
+    links = {
+        operation: {"operationId": operation, "parameters": {at.rpartition("/")[2]: f"$response.body#{at}"}}
+        for operation, at in getattr(kind, "links", {}).items()
+    }
+    content = {JSON: {"schema": _schema(kind)}}
+    return str(status), {"description": summary, "content": content, "headers": HEADERS.get(status, {}), "links": links}
+
+
+def _files(kind: type[File]) -> Schema:
+    return {media_type: {"schema": {**TEXT, "format": "binary"}} for media_type in kind.media_types}
+
+
+def _error(status: int) -> Schema:
+    codes = [code for code, row in errors.TABLE.items() if row.status == status]
+    properties = {"status": {"const": status}, "code": {"enum": codes}}
+    examples = {info.code: {"value": errors.problem(info)} for info in PROBLEMS if info.code in codes}
+    content = {"schema": {"allOf": [_schema(errors.Problem), {"properties": properties}]}, "examples": examples}
+    titles = "; ".join(f"`{code}`: {errors.TABLE[code].title}" for code in codes)
+    return {"description": titles, "content": {errors.PROBLEM: content}, "headers": HEADERS.get(status, {})}
+
+
+def _schema(kind: Any) -> Schema:
+    """Returns the JSON Schema of a type, and adds the Structs that it refers to to the document's components."""
+    if hasattr(kind, "variants"):
+        _components[kind.__name__] = {"anyOf": [_schema(variant) for variant in kind.variants]}
+        return {"$ref": REF.format(name=kind.__name__)}
+    text = msgspec.json.encode(msgspec.json.schema_components([kind], ref_template=REF))
+    # The regular expressions of JSON Schema know neither `\Z` nor lone surrogates.
+    (schema,), components = msgspec.json.decode(text.replace(rb"\\Z", b"$").replace(rb"\\ud800-\\udfff", b""))
+    if hasattr(kind, "rules"):
+        components[kind.__name__] |= kind.rules
+    for name, component in components.items():
+        for field in component.get("properties", {}).values():
+            if field.get("default") in ("", 0, -1) and field["default"] is not False:
+                del field["default"]
+        if _components.setdefault(name, component) != component:
+            raise TypeError(f"Two types of the REST API are called {name}. Rename one of them.")
+    return schema

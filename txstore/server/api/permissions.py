@@ -1,0 +1,53 @@
+"""Checks the Django permissions `read`, `write` and `operate`.
+
+A view's `needs` maps each HTTP method to a permission, or to a tuple of which any one is enough. A method that is not
+listed needs only a token. A transaction belongs to the user who began it, but an operator may end it too.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.contrib.auth.models import AbstractUser
+from rest_framework.exceptions import PermissionDenied
+from rest_framework.permissions import BasePermission
+from rest_framework.request import Request
+
+from txstore.protocol import ids
+from txstore.protocol.workload import owner_of
+from txstore.server.models import OPERATE, READ, WRITE
+
+Needs = dict[str, str | tuple[str, ...]]
+
+ENDING = (WRITE, OPERATE)
+DEFAULT_NEEDS: Needs = {"GET": READ, "POST": WRITE}
+WORDS = {
+    READ: "read the store: that requires the group readers or writers",
+    WRITE: "write: that requires the group writers",
+    OPERATE: "change leaders or nodes: that requires the group operators",
+}
+
+
+class HasPermission(BasePermission):
+    """Enforces a view's `needs`. It returns False without a user, so that DRF asks for a token."""
+
+    def has_permission(self, request: Request, view: Any) -> bool:
+        if request.user is None:
+            return False
+        needed = getattr(view, "needs", DEFAULT_NEEDS).get("GET" if request.method == "HEAD" else request.method)
+        any_of = (needed,) if isinstance(needed, str) else needed or ()
+        if any_of and not any(map(request.user.has_perm, any_of)):
+            raise PermissionDenied(refusal(request, any_of[0]))
+        return True
+
+
+def ends_as_operator(user: AbstractUser, id: str) -> bool:
+    """Returns whether an operator is ending another user's transaction. A key always belongs to the caller."""
+    if ids.is_key(id) or owner_of(id) == user.pk:
+        return False
+    return bool(user.has_perm(OPERATE))
+
+
+def refusal(request: Request, needed: str) -> str:
+    """Returns the message for a missing permission."""
+    return f"The user {request.user.get_username()} may not {WORDS[needed]}."

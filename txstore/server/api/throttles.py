@@ -1,0 +1,54 @@
+"""Limits the request rate of each user in each scope with a token bucket.
+
+The cache holds one number per user and scope: the time at which the bucket is full again. So a check costs the same at
+any rate, unlike DRF's own throttle, which stores the time of every request.
+
+*Invariants*: if the cache fails, all requests pass. Setting the clock back never extends a wait.
+*Left out*: requests without a valid token, which `txstore/server/web/lanes.py` limits. There is no lock, so two simultaneous
+requests may count as one.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from rest_framework.request import Request
+from rest_framework.throttling import ScopedRateThrottle
+
+TRANSACTIONS, QUESTIONS, TOKENS = "transactions", "questions", "tokens"
+SAFE_METHODS = ("GET", "HEAD")
+
+logger = logging.getLogger("txstore.server.api")
+
+
+class CallerThrottle(ScopedRateThrottle):
+    """Uses the scope QUESTIONS for GET and HEAD, and the view's `throttle_scope` for other methods."""
+
+    def allow_request(self, request: Request, view: Any) -> bool:
+        self.scope = QUESTIONS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", TRANSACTIONS)
+        rate = self.get_rate()
+        if rate is None:
+            return True
+        count, period = self.parse_rate(rate)
+        try:
+            self._wait = self._take(self.get_cache_key(request, view), period / count, period)
+        except Exception as error:
+            logger.warning("the throttles' cache failed, so no rate is limited: %s", error)
+            return True
+        return self._wait == 0
+
+    def wait(self) -> float:
+        """Returns the seconds until the next request is allowed."""
+        return self._wait
+
+    def _take(self, key: str, share: float, period: float) -> float:
+        """Takes one request from the bucket, which regains it in `share` seconds. Returns 0, or the seconds to wait."""
+        now = self.timer()
+        known = self.cache.get(key, now)
+        full_at = (known if now < known <= now + period + share else now) + share
+        # Half a share of tolerance keeps a rounding error from refusing the last request.
+        if full_at - now < period + share / 2:
+            self.cache.set(key, full_at, period)
+            return 0.0
+        return full_at - now - period

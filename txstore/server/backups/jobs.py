@@ -1,0 +1,47 @@
+"""Works on several tables at once, and counts their rows."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor, as_completed
+from dataclasses import dataclass
+from typing import TypeVar
+
+from txstore.client.bulk.calls import Progress
+
+Item, Outcome = TypeVar("Item"), TypeVar("Outcome")
+
+AT_ONCE = 4
+TIMEOUT_S = 120.0  # for each page or batch
+
+
+@dataclass(frozen=True)
+class Jobs:
+    """`show` gets the name of the current step, and the number of rows that it has handled."""
+
+    at_once: int = AT_ONCE
+    show: Callable[[str, int], object] = lambda step, rows: None
+
+    def run(self, step: str, work: Callable[[Item, Progress], Outcome], items: Sequence[Item]) -> list[Outcome]:
+        """Returns the outcomes in order. After the first error, the others stop at their next report of progress."""
+        counts, is_over = [0] * len(items), threading.Event()
+
+        def do(at: int) -> Outcome:
+            def progress(rows: int) -> None:
+                if is_over.is_set():
+                    raise CancelledError
+                counts[at] = rows
+                self.show(step, sum(counts))
+
+            progress(0)
+            return work(items[at], progress)
+
+        with ThreadPoolExecutor(self.at_once) as threads:
+            try:
+                futures = [threads.submit(do, at) for at in range(len(items))]
+                for each in as_completed(futures):
+                    each.result()
+            finally:
+                is_over.set()
+        return [each.result() for each in futures]

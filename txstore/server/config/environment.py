@@ -1,0 +1,202 @@
+"""Reads the settings of the database, the broker and the webhook from the environment.
+
+*Invariants*: an unset or empty variable selects the embedded default, which needs no server. A wrong one raises
+ImproperlyConfigured before anything is opened. Messages name the variable, but never quote a password.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from django.core.exceptions import ImproperlyConfigured, ValidationError
+from django.core.validators import validate_email
+from django.http.request import split_domain_port
+from environ import Env
+
+from txstore.server.config.home import Home
+
+POSTGRES_SCHEMES = ("postgres", "postgresql")
+REDIS_SCHEMES = ("redis", "rediss")
+SMTP_PORTS = {"smtp": 25, "smtp+tls": 587, "smtp+ssl": 465}
+PASSWORD_MIN = 20
+CONNECT_S = 5
+SQLITE_PATIENCE_S = 20
+POOL_SIZE_MAX = 16
+SQL_PORT = 5433
+MAX_SUBJECT_LENGTH = 80  # of a health check
+
+
+def database(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
+    """Returns the settings of Django's database: SQLite in the home, or the PostgreSQL in DATABASE_URL."""
+    url = environment.get("DATABASE_URL") or ""
+    if not url:
+        # Several processes write the file, so each transaction waits for the write lock at its start (IMMEDIATE).
+        options = {"transaction_mode": "IMMEDIATE", "timeout": SQLITE_PATIENCE_S}
+        return {"ENGINE": "django.db.backends.sqlite3", "NAME": home.database_file, "OPTIONS": options}
+    _refuse_scheme("DATABASE_URL", url, POSTGRES_SCHEMES, "postgres://USER:PASSWORD@HOST:PORT/NAME")
+    try:
+        config: dict[str, Any] = Env.db_url_config(url)
+    except ValueError as error:
+        raise ImproperlyConfigured(f"DATABASE_URL cannot be read: {error}.") from error
+    if not config["NAME"]:
+        raise ImproperlyConfigured("DATABASE_URL names no database: postgres://USER:PASSWORD@HOST:PORT/NAME.")
+    options = {"connect_timeout": CONNECT_S, **config.get("OPTIONS", {})}
+    return {**config, "OPTIONS": _with_pool(options, config), "CONN_HEALTH_CHECKS": True}
+
+
+def _with_pool(options: dict[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """`?pool=true` becomes a pool of connections for the threads of each process."""
+    wish = str(options.pop("pool", "false")).lower()
+    if wish not in ("true", "false"):
+        raise ImproperlyConfigured("pool in DATABASE_URL must be true or false.")
+    if wish == "false":
+        return options
+    if config.get("CONN_MAX_AGE"):
+        raise ImproperlyConfigured("DATABASE_URL has pool and conn_max_age: a pool keeps connections by itself.")
+    return {**options, "pool": {"min_size": 1, "max_size": POOL_SIZE_MAX, "timeout": CONNECT_S}}
+
+
+def broker(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
+    """Returns the settings of Celery's broker: a folder in the home, or the Redis in TXSTORE_BROKER_URL."""
+    url = environment.get("TXSTORE_BROKER_URL") or ""
+    if not url:
+        folders = {
+            "data_folder_in": str(home.broker / "queue"),
+            "data_folder_out": str(home.broker / "queue"),
+            "control_folder": str(home.broker / "control"),
+            "polling_interval": 0.2,
+        }
+        return {
+            "url": "filesystem://localhost",
+            "transport": "txstore.server.worker.folder_broker:Transport",
+            "transport_options": folders,
+        }
+    _refuse_scheme("TXSTORE_BROKER_URL", url, REDIS_SCHEMES, "redis://HOST:PORT/NUMBER")
+    patience = {"socket_connect_timeout": CONNECT_S, "socket_keepalive": True, "health_check_interval": 10}
+    return {"url": url, "transport_options": patience}
+
+
+def proxies(environment: Mapping[str, str]) -> int:
+    """Returns the number of proxies in front of the web server. Each appends an address to X-Forwarded-For."""
+    text = environment.get("TXSTORE_PROXIES") or "0"
+    if not text.isascii() or not text.isdecimal() or len(text) > 1:
+        raise ImproperlyConfigured(
+            f"TXSTORE_PROXIES must be the number of proxies in front of the web server, not {text!r}."
+        )
+    return int(text)
+
+
+def sql_port(environment: Mapping[str, str]) -> int:
+    """Returns the port for PostgreSQL's protocol."""
+    text = environment.get("TXSTORE_SQL_PORT") or str(SQL_PORT)
+    if not text.isascii() or not text.isdecimal() or not 0 < int(text) < 65_536:
+        raise ImproperlyConfigured(f"TXSTORE_SQL_PORT is a whole number from 1 to 65535, not {text!r}.")
+    return int(text)
+
+
+def sql_certificate(environment: Mapping[str, str]) -> tuple[str, str] | None:
+    """Returns the files with the SQL server's certificate and its key, or None if the server offers no TLS."""
+    certificate, key = environment.get("TXSTORE_SQL_CERTIFICATE") or "", environment.get("TXSTORE_SQL_KEY") or ""
+    if bool(certificate) != bool(key):
+        raise ImproperlyConfigured("TXSTORE_SQL_CERTIFICATE and TXSTORE_SQL_KEY must be set together.")
+    return (certificate, key) if key else None
+
+
+def backups(environment: Mapping[str, str]) -> Path | None:
+    """Returns the folder for scheduled backups, or None if there are none."""
+    folder = environment.get("TXSTORE_BACKUPS")
+    return Path(folder).absolute() if folder else None
+
+
+def refuse_addresses(addresses: Sequence[str]) -> None:
+    """Raises ImproperlyConfigured unless each address is `host:port`."""
+    for address in addresses:
+        host, _, port = address.rpartition(":")
+        if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
+            raise ImproperlyConfigured(f"TXSTORE_NODES_AT names {address!r}, which is not HOST:PORT.")
+
+
+def notify_url(environment: Mapping[str, str]) -> str:
+    """Returns the address of the webhook for alerts, or ""."""
+    return _http_url("TXSTORE_NOTIFY_URL", environment.get("TXSTORE_NOTIFY_URL") or "")
+
+
+def alertmanager_url(environment: Mapping[str, str]) -> str:
+    """Returns the address of the Alertmanager that gets our alerts, or ""."""
+    return _http_url("TXSTORE_ALERTMANAGER_URL", environment.get("TXSTORE_ALERTMANAGER_URL") or "").rstrip("/")
+
+
+def alertmanager_password(environment: Mapping[str, str]) -> str:
+    """Returns the password that Alertmanager's webhook must send. With "", no webhook is accepted."""
+    password = environment.get("TXSTORE_ALERTMANAGER_PASSWORD") or ""
+    if 0 < len(password) < PASSWORD_MIN:
+        raise ImproperlyConfigured(f"TXSTORE_ALERTMANAGER_PASSWORD needs at least {PASSWORD_MIN} random characters.")
+    return password
+
+
+def public_url(environment: Mapping[str, str]) -> str:
+    """Returns the address that links in notifications begin with."""
+    local = f"http://127.0.0.1:{environment.get('TXSTORE_WEB_PORT') or 8000}"
+    return _http_url("TXSTORE_PUBLIC_URL", environment.get("TXSTORE_PUBLIC_URL") or "").rstrip("/") or local
+
+
+def origins(environment: Mapping[str, str]) -> dict[str, list[str]]:
+    """Returns Django's settings for the hosts and origins that it accepts. `up` and its checks ask at 127.0.0.1."""
+    public = urlsplit(public_url(environment).lower())
+    hosts = environment.get("TXSTORE_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]").split(",")
+    origin = f"{public.scheme}://{public.netloc.removesuffix(':443' if public.scheme == 'https' else ':80')}"
+    return {
+        "ALLOWED_HOSTS": list(dict.fromkeys([*hosts, "127.0.0.1", split_domain_port(public.netloc)[0]])),
+        "CSRF_TRUSTED_ORIGINS": [origin] if environment.get("TXSTORE_PUBLIC_URL") else [],
+    }
+
+
+def servers(environment: Mapping[str, str]) -> list[str]:
+    """Returns the addresses of the web servers and SQL servers that the worker checks."""
+    urls = [each.rstrip("/") for each in (environment.get("TXSTORE_SERVERS") or "").replace(",", " ").split()]
+    for url in urls:
+        if not re.fullmatch(r"(https?|postgres(ql)?)://([\w.-]+|\[[0-9a-f:]+\])(:\d{1,5})?", url, re.ASCII):
+            raise ImproperlyConfigured("TXSTORE_SERVERS must have the form http://HOST:PORT,postgresql://HOST:PORT.")
+        if len(url) > MAX_SUBJECT_LENGTH:
+            raise ImproperlyConfigured(f"An address in TXSTORE_SERVERS has over {MAX_SUBJECT_LENGTH} characters.")
+    return list(dict.fromkeys(urls))
+
+
+def mail(environment: Mapping[str, str]) -> dict[str, Any]:
+    """Returns Django's mail settings, and the recipients of alerts as MAIL_TO."""
+    url = environment.get("TXSTORE_MAIL_URL") or "smtp://localhost:25"
+    _refuse_scheme("TXSTORE_MAIL_URL", url, tuple(SMTP_PORTS), "smtp+tls://USER:PASSWORD@HOST:PORT")
+    recipients = (environment.get("TXSTORE_MAIL_TO") or "").replace(",", " ").split()
+    sender = environment.get("TXSTORE_MAIL_FROM") or "txstore@localhost"
+    for name, address in [("TXSTORE_MAIL_FROM", sender), *(("TXSTORE_MAIL_TO", each) for each in recipients)]:
+        try:
+            validate_email(address)
+        except ValidationError as error:
+            raise ImproperlyConfigured(f"{name} contains {address!r}, which is not a mail address.") from error
+    config = Env.email_url_config(url)
+    config["EMAIL_PORT"] = config["EMAIL_PORT"] or SMTP_PORTS[urlsplit(url).scheme]
+    return {**config, "EMAIL_TIMEOUT": CONNECT_S, "DEFAULT_FROM_EMAIL": sender, "MAIL_TO": recipients}
+
+
+def _http_url(name: str, url: str) -> str:
+    if url:
+        _refuse_scheme(name, url, ("http", "https"), "https://HOST/PATH")
+        if not (url.isascii() and url.isprintable()) or " " in url:
+            raise ImproperlyConfigured(f"{name} has a space or another character that must be percent-encoded.")
+        if "@" in urlsplit(url).netloc:
+            raise ImproperlyConfigured(f"{name} cannot have a user: put the secret into its path.")
+    return url
+
+
+def _refuse_scheme(name: str, url: str, schemes: tuple[str, ...], form: str) -> None:
+    try:
+        parts = urlsplit(url)
+        has_host, _ = bool(parts.hostname or parts.path.strip("/")), parts.port
+    except ValueError:  # its message may quote a password
+        raise ImproperlyConfigured(f"{name} cannot be read: check its port, and percent-encode its password.") from None
+    if parts.scheme not in schemes or not has_host:
+        raise ImproperlyConfigured(f"{name} must have the form {form}.")

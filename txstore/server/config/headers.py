@@ -1,0 +1,29 @@
+"""Defines the Content-Security-Policy and the Permissions-Policy of all pages.
+
+Scripts come only from this server's files, so neither inline scripts nor eval run. The theme's Alpine.js needs
+'unsafe-eval', so txstore replaces it with Alpine's CSP build (txstore/server/vendor/README.md).
+
+*Left out*: inline styles stay allowed. The theme, timelines, Swagger UI and htmx need them, and they cannot run code.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from csp.constants import NONE, SELF, UNSAFE_INLINE
+
+POLICY: dict[str, Any] = {
+    "DIRECTIVES": {
+        "default-src": [NONE],
+        "script-src": [SELF],
+        "style-src": [SELF, UNSAFE_INLINE],
+        "img-src": [SELF, "data:"],  # the icons in the style sheets of Swagger UI and Django
+        "font-src": [SELF],
+        "connect-src": [SELF],
+        "manifest-src": [SELF],
+        "form-action": [SELF],
+        "base-uri": [NONE],
+        "frame-ancestors": [NONE],
+    }
+}
+UNUSED = "camera=(), display-capture=(), geolocation=(), microphone=(), payment=(), usb=()"

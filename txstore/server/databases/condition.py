@@ -1,0 +1,37 @@
+"""Queries each registered database for the health check `databases`.
+
+As a side effect, the worker starts to resolve the prepared transactions that other processes left there.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+from django.db import Error, connections
+
+from monitoring.checks.databases import Condition
+from txstore.atomic.checks import condition
+from txstore.server.databases.registry import alias_of, refresh
+
+AT_ONCE = 8
+
+
+def conditions() -> list[Condition]:
+    """Queries the databases in parallel, because an unreachable one takes several seconds."""
+    with ThreadPoolExecutor(AT_ONCE) as threads:
+        return list(threads.map(_ask, refresh()))
+
+
+def _ask(name: str) -> Condition:
+    alias = alias_of(name)
+    try:
+        return condition(alias, name)
+    except Error as error:
+        return Condition(name, _reason(error))
+    finally:
+        connections[alias].close()
+
+
+def _reason(error: Error) -> str:
+    """Strips the address from the error, because all staff and all alert receivers see a check's message."""
+    return str(error).strip().partition("\n")[0].rpartition(": ")[2]

@@ -1,0 +1,106 @@
+"""Checks on one snapshot that the ledger, the balances and the clients' answers agree. `judge` lists the claims."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from monitoring.selfcheck.bank import Transfer, wrong_balances
+from txstore.client import Cluster
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
+from txstore.protocol.requests import Request, Statement
+from txstore.server.demo.accounts import START, windows
+from txstore.server.demo.traffic import Receipt
+
+WINDOW_ROWS = 5_000
+
+
+class Books(NamedTuple):
+    """Holds the balances by account and the ledger's rows, as of one snapshot."""
+
+    balances: dict[int, int]
+    ledger: list[Transfer]
+    ts: int
+
+
+@dataclass
+class Claim:
+    """States one thing that must hold, and lists the evidence against it."""
+
+    words: str
+    against: list[str] = field(default_factory=list)
+
+    @property
+    def holds(self) -> bool:
+        return not self.against
+
+
+def read(cluster: Cluster, accounts: int, last_number: int) -> Books:
+    """Reads the bank on one snapshot. Raises StoreError, or RuntimeError if the tables have foreign rows."""
+    account_parts = list(windows(accounts, WINDOW_ROWS))
+    ledger_parts = list(windows(last_number, WINDOW_ROWS))
+    listed = [
+        Statement("SELECT COUNT(*) FROM demo_accounts"),
+        Statement("SELECT COUNT(*) FROM demo_ledger"),
+        *(
+            Statement("SELECT id, balance FROM demo_accounts WHERE id >= $1 AND id < $2", list(part))
+            for part in account_parts
+        ),
+        *(
+            Statement("SELECT id, source, target, amount FROM demo_ledger WHERE id >= $1 AND id < $2", list(part))
+            for part in ledger_parts
+        ),
+    ]
+    reply = cluster.submit(Request(listed, 60_000, True))
+    pages = [result.rows for result in reply.results]
+    balances = {id: balance for page in pages[2 : 2 + len(account_parts)] for id, balance in page}
+    ledger = [Transfer(*row) for page in pages[2 + len(account_parts) :] for row in page]
+    if [pages[0][0][0], pages[1][0][0]] != [len(balances), len(ledger)]:
+        raise RuntimeError("the demo's tables hold rows that this run did not write: does another program use them?")
+    return Books(balances, ledger, reply.ts)
+
+
+def judge(books: Books, accounts: int, told: list[Receipt], settled: int) -> list[Claim]:
+    """Evaluates all claims. `settled` counts the transfers whose outcome had to be looked up afterwards."""
+    entries = {entry.number: entry for entry in books.ledger}
+    by_outcome = {outcome: [each for each in told if each.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)}
+    wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), START), books.balances, books.ledger)
+    total, wanted = sum(books.balances.values()), accounts * START
+    return [
+        Claim(
+            f"the money is all there: {total:,} on {len(books.balances):,} accounts",
+            [] if (total, len(books.balances)) == (wanted, accounts) else [f"{wanted:,} on {accounts:,} there were"],
+        ),
+        Claim("each balance is what it was plus its ledger entries", wrong),
+        Claim(
+            f"each of {len(by_outcome[HAPPENED]):,} acknowledged transfers is in the ledger, as it was asked for",
+            _missing(entries, by_outcome[HAPPENED]),
+        ),
+        Claim(
+            f"none of {len(by_outcome[DID_NOT_HAPPEN]):,} that did not happen is in the ledger",
+            [
+                f"{each.transfer} ({each.code})"
+                for each in by_outcome[DID_NOT_HAPPEN]
+                if each.transfer.number in entries
+            ],
+        ),
+        Claim("the ledger holds nothing that was not asked for", _unasked(books.ledger, told)),
+        Claim(
+            f"all {settled:,} whose answer was lost agree with their fate, asked for by key",
+            [f"{each.transfer} ({each.key})" for each in told if each.outcome == UNKNOWN],
+        ),
+    ]
+
+
+def _missing(entries: dict[int, Transfer], acknowledged: Iterable[Receipt]) -> list[str]:
+    return [
+        f"{each.transfer} ({each.key}), the ledger has {entries.get(each.transfer.number)}"
+        for each in acknowledged
+        if entries.get(each.transfer.number) != each.transfer
+    ]
+
+
+def _unasked(ledger: list[Transfer], told: list[Receipt]) -> list[str]:
+    asked = {each.transfer for each in told}
+    return [str(entry) for entry in ledger if entry not in asked]

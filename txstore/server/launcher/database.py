@@ -1,0 +1,85 @@
+"""Checks at start-up that Django's database is reachable and migrated."""
+
+from __future__ import annotations
+
+import logging
+import pkgutil
+import time
+from importlib import import_module
+from importlib.util import find_spec
+
+from django.apps import apps
+from django.db import DatabaseError, InterfaceError, connection
+from django.db.migrations.recorder import MigrationRecorder
+
+from txstore.server.config.home import HomeError
+from txstore.version import VERSION
+
+POLL_S = 0.5
+
+logger = logging.getLogger(__name__)
+
+
+def refuse_unreachable() -> None:
+    """Raises HomeError if the database in DATABASE_URL is unusable. SQLite's file need not exist yet."""
+    if connection.vendor == "sqlite":
+        return
+    try:
+        connection.ensure_connection()
+    except (DatabaseError, InterfaceError) as error:
+        raise HomeError(f"The database of DATABASE_URL cannot be used: {str(error).strip()}") from error
+
+
+def refuse_newer() -> None:
+    """Raises HomeError if a newer version of txstore has migrated the database."""
+    own = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
+    for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _on_disk()):
+        if label in own:
+            words = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
+            raise HomeError(f"{words}: start the version of txstore that wrote it.")
+
+
+def enable_wal() -> None:
+    """Switches SQLite's file to WAL mode, which gave four writing processes four times the throughput. The file keeps
+    the mode. Switching may fail while others use the file, so it is not done for every connection."""
+    if connection.vendor == "sqlite":
+        with connection.cursor() as cursor:
+            cursor.execute("PRAGMA journal_mode=WAL")
+
+
+def close_connections() -> None:
+    """Closes this thread's connection, and the pool if there is one."""
+    connection.close()
+    if getattr(connection, "pool", None):
+        connection.close_pool()
+
+
+def wait_until_migrated() -> None:
+    """Blocks until all migrations are applied, and logs what it waits for."""
+    said = ""
+    while waits_for := _unready():
+        if waits_for != said:
+            logger.warning("waiting for Django's database: %s", waits_for)
+        said = waits_for
+        time.sleep(POLL_S)
+    connection.close()
+
+
+def _unready() -> str:
+    """Returns what is missing, or "". It compares only names, because loading the migrations costs memory."""
+    try:
+        applied = set(MigrationRecorder(connection).applied_migrations())
+    except (DatabaseError, InterfaceError) as error:
+        connection.close()
+        return str(error).strip()
+    missing = sorted(_on_disk() - applied)
+    return f"{len(missing)} migrations are to be applied, the first {missing[0]}" if missing else ""
+
+
+def _on_disk() -> set[tuple[str, str]]:
+    found = set()
+    for config in apps.get_app_configs():
+        if find_spec(f"{config.name}.migrations"):
+            package = import_module(f"{config.name}.migrations")
+            found |= {(config.label, module.name) for module in pkgutil.iter_modules(package.__path__)}
+    return found

@@ -1,0 +1,90 @@
+"""Installs packages with pip and shows the progress: `python -m txstore.server.launcher.install requirements.txt`.
+
+pip prints each download but not each installation, so this module counts the packages in the target folder. After a
+failure it shows the end of pip's output.
+"""
+
+from __future__ import annotations
+
+import queue
+import subprocess
+import sys
+import sysconfig
+import threading
+from collections import deque
+from pathlib import Path
+
+from txstore.server.launcher.steps import Steps
+
+TURN_S = 0.2
+SHOWN_AFTER_FAILURE = 20
+ROUTINE = ("Collecting ", "Requirement already satisfied: ", "  Downloading ", "  Using cached ", "WARNING: ")
+INSTALLING = "Installing collected packages: "
+PIP = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--no-color", "--progress-bar", "off"]
+
+
+class Progress:
+    """Derives pip's progress from its output and from the folder `site`."""
+
+    def __init__(self, requirements: Path, site: Path) -> None:
+        self._site, self._before = site, self._installed(site)
+        self._wanted = sum("==" in line for line in requirements.read_text().splitlines())
+        self._collected = self._to_install = 0
+
+    def hear(self, line: str) -> None:
+        if line.startswith(ROUTINE[:2]):
+            self._collected += 1
+        elif line.startswith(INSTALLING):
+            self._to_install = line.count(",") + 1
+
+    def words(self) -> str:
+        if self._to_install:
+            done = min(self._to_install, self._installed(self._site) - self._before)
+            return f"{done} of {self._to_install} installed"
+        return f"{min(self._collected, self._wanted)} of {self._wanted} downloaded"
+
+    @staticmethod
+    def _installed(site: Path) -> int:
+        return sum(1 for _ in site.glob("*.dist-info"))
+
+
+def install(requirements: Path, steps: Steps) -> int:
+    """Runs pip and returns its exit status."""
+    progress = Progress(requirements, Path(sysconfig.get_path("purelib")))
+    command = [*PIP, "-r", str(requirements)]
+    last: deque[str] = deque(maxlen=SHOWN_AFTER_FAILURE)
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as pip:
+        lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+        threading.Thread(target=_read, args=(pip, lines), daemon=True).start()
+        line: str | None = ""
+        while line is not None:
+            steps.show("Installing the packages", progress.words())
+            try:
+                line = lines.get(timeout=TURN_S)
+            except queue.Empty:
+                continue
+            if line is not None:
+                progress.hear(line)
+                if not line.startswith(ROUTINE):
+                    last.append(line)
+    steps.show("Installing the packages", progress.words())
+    if pip.returncode:
+        steps.say("pip failed, and said:\n  " + "\n  ".join(last))
+    else:
+        steps.end()
+    return pip.returncode
+
+
+def _read(pip: subprocess.Popen[str], lines: queue.SimpleQueue[str | None]) -> None:
+    """Queues each line of pip's output, and then None."""
+    assert pip.stdout is not None, "it was asked for"
+    for line in pip.stdout:
+        lines.put(line.rstrip())
+    lines.put(None)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(install(Path(sys.argv[1]), Steps(sys.stdout)))
+    except KeyboardInterrupt:
+        sys.exit(130)

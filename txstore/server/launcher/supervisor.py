@@ -1,0 +1,251 @@
+"""Keeps programs running, and stops all of them when the supervisor stops.
+
+If a program keeps dying soon after its start, the restart delay doubles from `restart_s` up to `restart_s_max`. With
+`restart_s` None, the program stays down.
+
+*Invariants*: a child never outlives the supervisor, even after kill -9, because the kernel ends it (PR_SET_PDEATHSIG).
+Grandchildren call `die_with_parent` too. Each child leads a process group, which is killed before the child's pid can
+be reused. A pid file is removed when its process has exited. A program that somebody else started is left alone.
+*Left out*: start order and dependencies. Each program must tolerate that the others are not running yet.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from txstore.errors import PASSING
+from txstore.server.config.home import write_atomically
+
+PR_SET_PDEATHSIG = 1
+LOG_BYTES_MAX = 10 * 1024 * 1024
+STOP_S = 5.0
+YOUNG_S = 10.0
+TURN_S = 1.0
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+@dataclass(frozen=True)
+class Program:
+    """Describes a program to keep running. Its stdout and stderr go to `log`. It is not restarted after the exit status
+    `final_code`. While it runs, it keeps the file `lock` locked."""
+
+    name: str
+    command: Sequence[str]
+    log: Path
+    pid_file: Path | None = None
+    restart_s: float | None = 1.0
+    restart_s_max: float = 1.0
+    final_code: int | None = None
+    lock: Path | None = None
+
+
+class Supervisor:
+    """Runs programs until SIGINT, SIGTERM or SIGHUP; a second signal ends them without waiting."""
+
+    def __init__(self, programs: Sequence[Program], environment: dict[str, str], report: Callable[[str], None]) -> None:
+        self._children = [_Child(program, environment, report) for program in programs]
+        self._signals = 0
+        self._wake, self._waker = socket.socketpair()
+
+    def run(self, each_turn: Callable[[], float] = lambda: TURN_S) -> None:
+        """Blocks until a signal arrives. Each turn calls `each_turn`, which returns the seconds until its next call."""
+        self._catch_signals()
+        try:
+            while not self._signals:
+                for child in self._children:
+                    child.turn()
+                wait_s = min([each_turn(), TURN_S, *(child.wait_s() for child in self._children)])
+                self._sleep(wait_s)
+        finally:
+            self._stop()
+
+    def _catch_signals(self) -> None:
+        """Every signal also wakes the loop; a SIGHUP that the caller ignores (nohup) stays ignored."""
+        for end in (self._wake, self._waker):
+            end.setblocking(False)
+        signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, self._on_signal)
+
+    def _on_signal(self, *_: object) -> None:
+        self._signals += 1
+
+    def _sleep(self, seconds: float) -> None:
+        select.select([self._wake], [], [], max(0.0, seconds))
+        with suppress(BlockingIOError):
+            self._wake.recv(4096)
+
+    def _stop(self) -> None:
+        """Sends SIGTERM to all children, waits up to STOP_S, and then kills their process groups."""
+        before, deadline = self._signals, time.monotonic() + STOP_S
+        for child in self._children:
+            child.terminate()
+        while any(child.is_alive() for child in self._children) and self._signals == before:
+            if (left_s := deadline - time.monotonic()) <= 0:
+                break
+            self._sleep(min(left_s, TURN_S))
+        for child in self._children:
+            child.reap()
+
+
+class _Child:
+    """One program and its current process, if it has one."""
+
+    def __init__(self, program: Program, environment: dict[str, str], report: Callable[[str], None]) -> None:
+        self.program = program
+        self._environment = environment
+        self._report = report
+        self._process: subprocess.Popen[bytes] | None = None
+        self._started_at = 0.0
+        self._due_at: float | None = 0.0
+        self._delay_s = program.restart_s or 0.0
+        self._is_elsewhere = self._is_named = False
+        self._trouble = ""
+
+    def turn(self) -> None:
+        """Does the work that is due. If the disk is full or descriptors run out, it retries in a second."""
+        try:
+            self._turn(time.monotonic())
+            self._trouble = ""
+        except OSError as error:
+            if error.errno not in PASSING:
+                raise
+            if self._trouble != str(error):
+                self._report(f"{self.program.name} has to wait: {error}")
+            self._trouble = str(error)
+            if not self._process:
+                self._due_at = time.monotonic() + TURN_S
+
+    def _turn(self, now: float) -> None:
+        """Notices an exit, starts the next process, writes its pid file, and rotates the log."""
+        if self._process and not self.is_alive():
+            self._on_end(now)
+        if not self._process and self._due_at is not None and self._due_at <= now:
+            if self._runs_elsewhere():
+                self._due_at = now + TURN_S
+            else:
+                self._start(now)
+        if self._process and self.program.pid_file and not self._is_named:
+            write_atomically(self.program.pid_file, f"{self._pid}\n")
+            self._is_named = True
+        _rotate(self.program.log)
+
+    def wait_s(self) -> float:
+        """Returns the seconds until this program needs a turn."""
+        return TURN_S if self._process or self._due_at is None else self._due_at - time.monotonic()
+
+    def is_alive(self) -> bool:
+        """Checks without reaping the process, because a zombie's pid and group cannot be reused."""
+        return bool(self._process) and not os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+
+    def terminate(self) -> None:
+        if self._process and self.is_alive():
+            os.kill(self._pid, signal.SIGTERM)
+
+    def reap(self) -> int:
+        """Kills the process group and reaps the process. Returns its exit code, which is negative for a signal."""
+        process, self._process = self._process, None
+        if process is None:
+            return 0
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        code = process.wait()
+        if self.program.pid_file:
+            self.program.pid_file.unlink(missing_ok=True)
+        return code
+
+    @property
+    def _pid(self) -> int:
+        assert self._process, "only a started process has a pid"
+        return self._process.pid
+
+    def _runs_elsewhere(self) -> bool:
+        """Returns whether somebody else runs the program, and reports that once."""
+        was_elsewhere, self._is_elsewhere = self._is_elsewhere, is_held(self.program.lock)
+        if self._is_elsewhere and not was_elsewhere:
+            who = f"{self.program.name} runs already, as {runner(self.program.pid_file)}"
+            self._report(f"{who}: it is left alone, and will be started here when that process exits")
+        return self._is_elsewhere
+
+    def _start(self, now: float) -> None:
+        supervisor = os.getpid()
+        with self.program.log.open("ab") as log:
+            self._process = subprocess.Popen(
+                self.program.command,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                # A separate process group keeps Ctrl-C away from the child. A separate session would hurt, because the
+                # kernel may share CPU time equally among sessions, however busy they are.
+                process_group=0,
+                preexec_fn=lambda: die_with_parent(supervisor),
+            )
+        self._started_at, self._is_named = now, False
+
+    def _on_end(self, now: float) -> None:
+        code = self.reap()
+        how = f"ended with {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
+        if self.program.restart_s is None or code == self.program.final_code:
+            self._due_at = None
+            self._report(f"{self.program.name} {how} and stays down; its log is {self.program.log}")
+            return
+        is_young = now - self._started_at < YOUNG_S
+        self._delay_s = min(self._delay_s * 2, self.program.restart_s_max) if is_young else self.program.restart_s
+        self._delay_s = max(self._delay_s, self.program.restart_s)
+        self._due_at = now + self._delay_s
+        self._report(f"{self.program.name} {how}, starts again in {self._delay_s:g} s; its log is {self.program.log}")
+
+
+def is_held(lock: Path | None) -> bool:
+    """Returns whether a process holds a lock on the file."""
+    if lock is None or not lock.exists():
+        return False
+    with lock.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def runner(pid_file: Path | None) -> str:
+    """Names the process in a pid file, for a message."""
+    pid = pid_file.read_text().strip() if pid_file and pid_file.exists() else ""
+    return f"process {pid}" if pid else "another process"
+
+
+def die_with_parent(parent: int, with_signal: int = signal.SIGKILL) -> None:
+    """Makes the kernel signal this process when `parent` exits, or at once if it already has."""
+    if _libc.prctl(PR_SET_PDEATHSIG, with_signal, 0, 0, 0):
+        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
+    if os.getppid() != parent:
+        os.kill(os.getpid(), with_signal)
+
+
+def _rotate(log: Path) -> None:
+    """Rotates a large log by copying and truncating it, because its writer keeps it open. A line may be lost."""
+    if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
+        old = log.with_name(f"{log.name}.1")
+        old.unlink(missing_ok=True)  # on a full disk this makes the room for the new one
+        try:
+            shutil.copyfile(log, old)
+        except OSError:
+            old.unlink(missing_ok=True)
+            raise
+        os.truncate(log, 0)

@@ -1,0 +1,42 @@
+"""`manage.py backup` saves one snapshot of the running store (docs/backups.md)."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+
+from txstore.errors import StoreError
+from txstore.server import store
+from txstore.server.backups.archive import BackupError
+from txstore.server.backups.saving import back_up
+from txstore.server.management.transfers import (
+    INTERRUPTED,
+    add_backup_arguments,
+    folder_of,
+    positive,
+    shown_jobs,
+    summary,
+)
+
+
+class Command(BaseCommand):
+    help = "Add a backup of the schema and all rows, as of one snapshot, to a folder."
+    requires_system_checks: list[str] = []
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        add_backup_arguments(parser, "the folder of backups")
+        parser.add_argument("--keep", type=positive, default=0, help="then delete all but this many backups")
+
+    def handle(self, *, folder: Path | None, jobs: int, keep: int, **_: Any) -> None:
+        begun = time.monotonic()
+        try:
+            with shown_jobs(jobs) as shown:
+                backup, manifest = back_up(store.cluster(), folder_of(folder), shown, keep)
+        except (BackupError, StoreError, OSError) as error:
+            raise CommandError(f"The backup has failed: {error}") from error
+        except KeyboardInterrupt:
+            raise CommandError("Stopped; no backup was made.", returncode=INTERRUPTED) from None
+        self.stdout.write(summary("Saved", manifest.row_count, f"of {len(manifest.tables)} tables to {backup}", begun))

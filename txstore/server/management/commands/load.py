@@ -1,0 +1,56 @@
+"""`manage.py load` inserts the rows of a file into a table (docs/loading.md)."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from typing import IO, Any
+from uuid import UUID, uuid4
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+
+from txstore.client.bulk.batches import BATCH_ROWS
+from txstore.client.bulk.layout import FORMATS
+from txstore.errors import StoreError
+from txstore.server import store
+from txstore.server.management.transfers import INTERRUPTED, TIMEOUT_S, display, summary
+
+
+class Command(BaseCommand):
+    help = "Insert the rows of a CSV, JSON lines or Parquet file into a table, in batches that commit one by one."
+    requires_system_checks: list[str] = []
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("table")
+        parser.add_argument("file", help="- is the standard input")
+        parser.add_argument("--format", choices=FORMATS, default="", help="unless the file's name ends with it")
+        parser.add_argument("--skip", type=int, default=0, help="leave out this many rows, to continue a load")
+        parser.add_argument("--key", type=UUID, help="within an hour, no batch is committed twice under this UUID")
+        parser.add_argument("--batch-rows", type=int, default=BATCH_ROWS, help="0 makes all rows one transaction")
+
+    def handle(self, *, table: str, file: str, skip: int, key: UUID | None, **options: Any) -> None:
+        self._committed, key, begun = skip, key or uuid4(), time.monotonic()
+        try:
+            with sys.stdin.buffer if file == "-" else open(file, "rb") as source:
+                self._load(table, source, key, options)
+        except (StoreError, OSError) as error:
+            raise CommandError(f"{error}. {self._advice(key)}") from error
+        except KeyboardInterrupt:
+            words = f"Stopped; the first {self._committed} rows are committed, and the next batch may be."
+            raise CommandError(f"{words} {self._advice(key)}", returncode=INTERRUPTED) from None
+        self.stdout.write(summary("Loaded", self._committed - skip, f"into {table}", begun))
+
+    def _load(self, table: str, source: IO[bytes], key: UUID, options: dict[str, Any]) -> None:
+        size = os.fstat(source.fileno()).st_size if source.seekable() else 0
+        with display(table) as show:
+
+            def progress(rows: int) -> None:
+                self._committed = rows
+                show(rows, source.tell() / size if size else None)
+
+            skip, batch_rows = self._committed, options["batch_rows"]
+            store.cluster().load(table, source, options["format"], skip, batch_rows, progress, TIMEOUT_S, key)
+
+    def _advice(self, key: UUID) -> str:
+        return f"To continue, run the command again with --skip {self._committed} --key {key}"

@@ -1,0 +1,39 @@
+"""`manage.py restore` restores a backup, or proves in a temporary cluster that it can be (docs/backups.md)."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+
+from txstore.errors import StoreError
+from txstore.server import store
+from txstore.server.backups import archive, restoring
+from txstore.server.backups.archive import BackupError
+from txstore.server.management.transfers import INTERRUPTED, add_backup_arguments, folder_of, shown_jobs, summary
+
+
+class Command(BaseCommand):
+    help = "Restore a backup into the running cluster, which must not have its tables, and compare all rows."
+    requires_system_checks: list[str] = []
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        add_backup_arguments(parser, "a backup, or a folder whose newest backup is taken")
+        parser.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
+
+    def handle(self, *, folder: Path | None, jobs: int, drill: bool, **_: Any) -> None:
+        begun = time.monotonic()
+        try:
+            backup = archive.located(folder_of(folder), must_be_clear=not drill)
+            with shown_jobs(jobs) as shown:
+                done = restoring.drill(backup, shown) if drill else restoring.restore(store.cluster(), backup, shown)
+        except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
+            raise CommandError(f"The {'drill' if drill else 'restore'} has failed: {error}.") from error
+        except KeyboardInterrupt:
+            words = "Stopped." if drill else "Stopped; the cluster may have a part of the backup."
+            raise CommandError(words, returncode=INTERRUPTED) from None
+        where = f"of {len(done.tables)} tables from {backup}{' in a temporary cluster' if drill else ''}"
+        self.stdout.write(summary("Restored and compared", done.row_count, where, begun))

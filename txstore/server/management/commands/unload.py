@@ -1,0 +1,40 @@
+"""`manage.py unload` writes tables to files, all as of one snapshot (docs/loading.md)."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+
+from txstore.client.bulk.layout import FORMATS
+from txstore.errors import StoreError
+from txstore.server import store
+from txstore.server.management.transfers import INTERRUPTED, TIMEOUT_S, display, summary
+
+
+class Command(BaseCommand):
+    help = "Write tables or views to CSV, JSON lines or Parquet files, all as of one snapshot."
+    requires_system_checks: list[str] = []
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("pairs", nargs="+", metavar="TABLE FILE", help="the file - is the standard output")
+        parser.add_argument("--format", choices=FORMATS, default="", help="unless each file's name ends with it")
+        parser.add_argument("--as-of", default="", help="a timestamp, a time with its offset, or an age: --as-of=-5m")
+        parser.add_argument("--shard", default="", help="only the rows on this shard, such as s1")
+
+    def handle(self, *, pairs: list[str], format: str, as_of: str, shard: str, **_: Any) -> None:
+        if len(pairs) % 2:
+            raise CommandError("Name a file after each table. Nothing was written.", returncode=2)
+        for table, file in zip(pairs[::2], pairs[1::2], strict=True):
+            target, begun = sys.stdout.buffer if file == "-" else file, time.monotonic()
+            try:
+                with display(table) as show:
+                    rows, as_of = store.cluster().unload(table, target, format, show, TIMEOUT_S, as_of, shard)
+            except (StoreError, OSError) as error:
+                raise CommandError(f"{table} was not unloaded: {error}") from error
+            except KeyboardInterrupt:
+                raise CommandError(f"Stopped; {table} was not unloaded.", returncode=INTERRUPTED) from None
+            words = summary("Unloaded", rows, f"of {table} as of {as_of}", begun)
+            (self.stderr if "-" in pairs else self.stdout).write(words, style_func=str)

@@ -1,0 +1,96 @@
+"""Defines the store's permissions, the log of operations, the worker's orders, SQL passwords, and services."""
+
+from __future__ import annotations
+
+from django.conf import settings
+from django.db import models
+
+READ, WRITE, OPERATE = "txstore.read", "txstore.write", "txstore.operate"
+
+
+class Store(models.Model):
+    """Carries the permissions, and has no table. Migrations create the groups `readers`, `writers` and `operators`."""
+
+    class Meta:
+        managed = False
+        default_permissions = ()
+        permissions = [
+            ("read", "May read the store"),
+            ("write", "May read and write the store"),
+            ("operate", "May say who leads and which nodes there are"),
+        ]
+
+
+class Operation(models.Model):
+    """Logs one action of an operator. txstore/server/operations/audit.py writes the row before it asks the cluster."""
+
+    VIA = [(via, via) for via in ("command", "REST", "admin")]
+
+    at = models.DateTimeField(auto_now_add=True)
+    by = models.CharField(max_length=150, help_text="a user of Django's, or of the machine for a command")
+    via = models.CharField(max_length=8, choices=VIA)
+    what = models.CharField(max_length=200)
+    outcome = models.CharField(max_length=16, default="asked", help_text="asked: nothing was heard of it since")
+    words = models.TextField(blank=True, help_text="what the cluster answered")
+
+    class Meta:
+        default_permissions = ("view",)
+        indexes = [models.Index(fields=["at"], name="txstore_ope_at_idx")]
+        ordering = ["-id"]
+
+    def __str__(self) -> str:
+        return f"{self.what} by {self.by}: {self.outcome}"
+
+
+class Order(models.Model):
+    """The web server hands an order to the worker in this row (txstore/server/operations/orders.py)."""
+
+    WAITS, BEGUN, DONE, FAILED = "waits", "begun", "done", "failed"
+
+    at = models.DateTimeField(auto_now_add=True)
+    what = models.TextField(help_text="the order and its arguments, in JSON")
+    state = models.CharField(max_length=8, default=WAITS)
+    answer = models.TextField(blank=True, help_text="what the cluster answered, in JSON")
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"order {self.pk}"
+
+
+class SqlPassword(models.Model):
+    """Holds what PostgreSQL's protocol needs of a user's password (txstore/server/accounts/scram.py)."""
+
+    user = models.OneToOneField(settings.AUTH_USER_MODEL, models.CASCADE, primary_key=True)
+    encrypted = models.TextField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"the SQL password of user {self.pk}"
+
+
+class ServiceInstance(models.Model):
+    """Registers one instance of a service (txstore/server/services/). `passed_at` is when its check last passed."""
+
+    TTL, HTTP, TCP = "ttl", "http", "tcp"
+
+    service = models.CharField(max_length=100)
+    name = models.CharField(max_length=100)
+    owner = models.ForeignKey(settings.AUTH_USER_MODEL, models.CASCADE)
+    address = models.CharField(max_length=260)
+    kind = models.CharField(max_length=4, help_text="how it is checked")
+    path = models.CharField(max_length=200, help_text="what an HTTP check asks for")
+    ttl_s = models.PositiveIntegerField()
+    registered_at = models.DateTimeField()
+    passed_at = models.DateTimeField(null=True)
+    failure = models.CharField(max_length=200, blank=True, help_text="why the last probe failed")
+
+    class Meta:
+        default_permissions = ()
+        constraints = [models.UniqueConstraint(fields=["service", "name"], name="txstore_instance_once")]
+
+    def __str__(self) -> str:
+        return f"{self.name} of {self.service}"

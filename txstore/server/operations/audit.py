@@ -1,0 +1,136 @@
+"""Carries out the actions of operators, and logs each one as an `Operation`.
+
+Changing leaders or nodes requires the operators' credential. The web server lacks it, and passes such orders to the
+worker (`orders.py`). It can end a transaction itself, on behalf of the transaction's owner.
+
+*Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TypeVar
+
+from django.db import DatabaseError
+
+from txstore.client import Cluster
+from txstore.errors import HAPPENED, StoreError
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import Fate, Leadership, Nodes
+from txstore.protocol.workload import owner_of
+from txstore.server import store
+from txstore.server.models import Operation
+
+Answer = TypeVar("Answer")
+logger = logging.getLogger(__name__)
+
+# Each function logs and makes a call of the client (txstore/client/calls.py), and raises that call's errors.
+
+
+def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | None = None) -> Leadership:
+    return _logged(
+        f"transfer-leader {group[:80]} {node_name(node)}",
+        by,
+        via,
+        lambda: _ordered(lambda cluster: cluster.transfer_leader(group, node, timeout=timeout)),
+        lambda leadership: f"leads in epoch {leadership.epoch}",
+    )
+
+
+def add_node(node: int, by: str, via: str, timeout: float | None = None) -> Nodes:
+    return _logged(
+        f"add-node {node_name(node)}",
+        by,
+        via,
+        lambda: _ordered(lambda cluster: cluster.add_node(node, timeout=timeout)),
+        lambda _: "was added",
+    )
+
+
+def remove_node(node: int, fewer: bool, by: str, via: str, timeout: float | None = None) -> Nodes:
+    return _logged(
+        f"remove-node {node_name(node)}{' --fewer-replicas' if fewer else ''}",
+        by,
+        via,
+        lambda: _ordered(lambda cluster: cluster.remove_node(node, fewer, timeout=timeout)),
+        lambda nodes: parting(nodes, node),
+    )
+
+
+def replace_node(node: int, successor: int, by: str, via: str, timeout: float | None = None) -> Nodes:
+    return _logged(
+        f"replace-node {node_name(node)} {node_name(successor)}",
+        by,
+        via,
+        lambda: _ordered(lambda cluster: cluster.replace_node(node, successor, timeout=timeout)),
+        lambda nodes: parting(nodes, node),
+    )
+
+
+def resolve(id: str, by: str, via: str, timeout: float | None = None) -> Fate:
+    """Fences the transaction. Its home group returns the decision, and decides abort if there is none yet."""
+    return _logged(
+        f"resolve {id[:80]}",
+        by,
+        via,
+        lambda: _for_owner(id).fence(id, timeout=timeout),
+        lambda fate: fate.state,  # the reason may quote rows, which not every reader of this log may see
+    )
+
+
+def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
+    """Rolls back another user's open transaction."""
+    _logged(
+        f"roll-back {id[:80]}",
+        by,
+        via,
+        lambda: _for_owner(id).opened(id, timeout=timeout).rollback(),
+        lambda _: "is rolled back",
+    )
+
+
+def cancel(id: str, by: str, via: str) -> bool:
+    """Ends another user's transaction or read. Returns False if it had already finished."""
+    return _logged(
+        f"end {id[:80]}",
+        by,
+        via,
+        lambda: _for_owner(id).cancel(id),
+        lambda is_ended: "was ended" if is_ended else "had already finished",
+    )
+
+
+def parting(nodes: Nodes, node: int) -> str:
+    """Describes the state of a node that is being removed."""
+    if node in nodes.gone:
+        return "is gone"
+    successor = nodes.leaving.get(node, 0)
+    return f"leaves, {node_name(successor) if successor else 'any node with room'} takes its place"
+
+
+def _ordered(ask: Callable[[Cluster], Answer]) -> Answer:
+    with store.operators() as cluster:
+        return ask(cluster)
+
+
+def _for_owner(id: str) -> Cluster:
+    """Returns a client that acts on behalf of the transaction's owner."""
+    return store.cluster().on_behalf_of(owner_of(id))
+
+
+def _logged(what: str, by: str, via: str, ask: Callable[[], Answer], words: Callable[[Answer], str]) -> Answer:
+    row = Operation.objects.create(by=by, via=via, what=what)
+    try:
+        answer = ask()
+    except StoreError as error:
+        row.outcome, row.words = error.info.outcome, str(error)
+        raise
+    else:
+        row.outcome, row.words = HAPPENED, words(answer)
+        return answer
+    finally:
+        try:
+            row.save(update_fields=["outcome", "words"])
+        except DatabaseError:  # the caller still gets the cluster's answer
+            logger.exception("the outcome of %s could not be logged: %s, %s", what, row.outcome, row.words)

@@ -1,0 +1,81 @@
+"""Derives the state of each node, and the progress of joining and leaving, from the cluster's wide status."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from txstore.protocol.ids import node_name
+
+MEMBER, LEAVING, WAITING, GONE = "member", "leaving", "waiting", "gone"
+STATES = (MEMBER, LEAVING, WAITING, GONE)
+
+Status = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Member:
+    """Describes one node. `successor` replaces it if it is leaving, and 0 means any node with room. It is `up` if it
+    answers, and `ready` if it takes requests. Only the number of a removed node is known."""
+
+    node: int
+    state: str
+    address: str = ""
+    successor: int = 0
+    up: bool = False
+    ready: bool = False
+    groups: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return node_name(self.node)
+
+    @property
+    def words(self) -> str:
+        if self.state == LEAVING:
+            successor = node_name(self.successor) if self.successor else "any node with room"
+            return f"leaving, {successor} takes its place"
+        return "asks to join" if self.state == WAITING else self.state
+
+
+def members(status: Status) -> list[Member]:
+    """Returns all nodes, sorted by number."""
+    leaving = dict(status["leaving"])
+    found = [Member(node, GONE) for node in status["gone"]]
+    found += [Member(node, WAITING, address, up=True) for node, address, _ in status["waiting"]]
+    for told in status["nodes"]:
+        node = told["node"]
+        state = LEAVING if node in leaving else MEMBER
+        is_up, is_ready = bool(told["up"]), bool(told["ready"])
+        held = groups_of(status, node)
+        found.append(Member(node, state, told["address"], leaving.get(node, 0), is_up, is_ready, held))
+    return sorted(found, key=lambda member: member.node)
+
+
+def member(status: Status, node: int) -> Member | None:
+    return next((each for each in members(status) if each.node == node), None)
+
+
+def groups_of(status: Status, node: int) -> tuple[str, ...]:
+    """Returns the groups that have a replica on the node."""
+    return tuple(group["group"] for group in status["groups"] if node in (*group["members"], *group["learners"]))
+
+
+def joining_progress(status: Status, node: int) -> str:
+    """Returns why an added node does not serve yet, or "" if it does."""
+    found = member(status, node)
+    if found is None or found.state == WAITING:
+        return f"{node_name(node)} was added, but does not know it yet"
+    if found.state != GONE and not found.ready:
+        return f"{found.name} {'is copying the catalog' if found.up else 'does not answer'}"
+    return ""
+
+
+def leaving_progress(status: Status, node: int) -> str:
+    """Returns what a leaving node still holds, or "" if it is gone."""
+    found = member(status, node)
+    if found is None or found.state == GONE:
+        return ""
+    if not found.groups:
+        return f"{found.name} holds no replica any more, and is being removed"
+    return f"{found.name} is still in {len(found.groups)} of {len(status['groups'])} groups: {' '.join(found.groups)}"

@@ -1,0 +1,29 @@
+"""Add a node that has asked to join, and wait until it serves. Example: `add-node n4`."""
+
+from __future__ import annotations
+
+import getpass
+from argparse import ArgumentParser
+from typing import Any
+
+from rich.console import Console
+
+from txstore.protocol.ids import node_name
+from txstore.server.operations import audit, members, progress
+from txstore.server.operations.subcommands import node_number
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("node", type=node_number, help="the node, such as n4")
+    progress.add_arguments(parser)
+
+
+def run(console: Console, node: int, no_wait: bool, timeout: float, **_: Any) -> None:
+    audit.add_node(node, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
+    name = node_name(node)
+    if no_wait:
+        console.print(f"{name} was added.")
+        return
+    progress.wait(console, lambda status: members.joining_progress(status, node), timeout)
+    words = "is a member and serves. It takes over missing replicas and those of leaving nodes."
+    console.print(f"{name} {words}", soft_wrap=True)

@@ -1,0 +1,36 @@
+"""Remove a node permanently, and wait until other nodes have taken over its replicas. Example: `remove-node n2`."""
+
+from __future__ import annotations
+
+import getpass
+from argparse import ArgumentParser
+from typing import Any
+
+from rich.console import Console
+
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import Nodes
+from txstore.server.operations import audit, members, progress
+from txstore.server.operations.subcommands import node_number
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("node", type=node_number, help="the node, such as n2")
+    parser.add_argument(
+        "--fewer-replicas", action="store_true", help="proceed even if too few nodes remain for all replicas"
+    )
+    progress.add_arguments(parser)
+
+
+def run(console: Console, node: int, fewer_replicas: bool, no_wait: bool, timeout: float, **_: Any) -> None:
+    nodes = audit.remove_node(node, fewer_replicas, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
+    report_leaving(console, nodes, node, no_wait, timeout)
+
+
+def report_leaving(console: Console, nodes: Nodes, node: int, no_wait: bool, timeout: float) -> None:
+    """Reports the progress of a leaving node, also for `replace-node`."""
+    console.print(f"{node_name(node)} {audit.parting(nodes, node)}.", soft_wrap=True)
+    if not no_wait and node not in nodes.gone:
+        progress.wait(console, lambda status: members.leaving_progress(status, node), timeout)
+        words = "is gone. Its process, if it runs, ends by itself; its data can be deleted."
+        console.print(f"{node_name(node)} {words}", soft_wrap=True)

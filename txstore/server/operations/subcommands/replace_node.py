@@ -1,0 +1,24 @@
+"""Replace a node, dead or alive, with another member, and wait until it is gone. Example: `replace-node n2 n4`."""
+
+from __future__ import annotations
+
+import getpass
+from argparse import ArgumentParser
+from typing import Any
+
+from rich.console import Console
+
+from txstore.server.operations import audit, progress
+from txstore.server.operations.subcommands import node_number
+from txstore.server.operations.subcommands.remove_node import report_leaving
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("node", type=node_number, help="the node that leaves, such as n2")
+    parser.add_argument("successor", type=node_number, help="a member that takes its place, such as n4")
+    progress.add_arguments(parser)
+
+
+def run(console: Console, node: int, successor: int, no_wait: bool, timeout: float, **_: Any) -> None:
+    nodes = audit.replace_node(node, successor, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
+    report_leaving(console, nodes, node, no_wait, timeout)

@@ -1,0 +1,124 @@
+"""Shows alerts to all staff. Operators may silence and acknowledge them, which the log of operations records."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import Any
+
+from django import forms
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.db import transaction
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import get_object_or_404, redirect, render
+from django.urls import path
+from django.utils import timezone
+from django.views.decorators.http import require_http_methods
+
+from monitoring.alerts import pages
+from monitoring.alerts.models import RESOLVED, Alert, Silence
+from monitoring.checks.rules import TITLES
+from monitoring.views import part, whole
+from txstore.errors import HAPPENED
+from txstore.server.models import OPERATE, Operation
+
+DURATIONS = {15: "15 minutes", 60: "1 hour", 240: "4 hours", 720: "12 hours", 1440: "1 day", 10080: "1 week"}
+MOST_SILENCES = 200
+
+
+class ReasonForm(forms.Form):
+    reason = forms.CharField(max_length=200)
+    minutes = forms.TypedChoiceField(label="Duration", choices=DURATIONS, coerce=int, initial=60)
+
+    def until(self) -> datetime:
+        return timezone.now() + timedelta(minutes=self.cleaned_data["minutes"])
+
+
+class SilenceForm(ReasonForm):
+    field_order = ["check", "subject"]
+    check = forms.ChoiceField(choices={"": "All checks", **TITLES}, required=False)
+    subject = forms.CharField(
+        max_length=80, required=False, widget=forms.TextInput({"placeholder": "n2, or empty for all"})
+    )
+
+
+@require_http_methods(["GET", "HEAD", "POST"])
+@admin.site.admin_view
+def alerts(request: HttpRequest) -> HttpResponse:
+    """GET lists alerts and silences. POST creates a silence."""
+    form = SilenceForm(_posted(request))
+    if form.is_valid():
+        _silence(request, form, form.cleaned_data["check"], form.cleaned_data["subject"])
+        return redirect("alerts")
+    return whole(request, "txstore/alerts", "Alerts", pages.overview() | {"form": form}, 400 if form.errors else 200)
+
+
+@part
+def alerts_live(request: HttpRequest) -> HttpResponse:
+    return render(request, "txstore/_alerts.html", pages.overview())
+
+
+@require_http_methods(["GET", "HEAD", "POST"])
+@admin.site.admin_view
+def alert(request: HttpRequest, id: int) -> HttpResponse:
+    """GET shows an alert. POST acknowledges or silences it."""
+    form, found = ReasonForm(_posted(request)), get_object_or_404(Alert, pk=id)
+    if not form.is_valid():
+        return whole(request, "txstore/alert", "Alert", pages.one(found) | {"form": form}, 400 if form.errors else 200)
+    if found.fingerprint or found.state == RESOLVED:
+        messages.error(request, "Nothing was changed, because the alert is resolved or belongs to Alertmanager.")
+    elif "silence" in request.POST:
+        _silence(request, form, found.check_name, found.subject)
+    else:
+        _acknowledge(request, form, found)
+    return redirect("alert", id)
+
+
+@require_http_methods(["POST"])
+@admin.site.admin_view
+def end_silence(request: HttpRequest, id: int) -> HttpResponse:
+    _posted(request)
+    silence, now = get_object_or_404(Silence, pk=id), timezone.now()
+    with transaction.atomic():
+        if Silence.objects.filter(pk=id, until__gt=now).update(until=now):
+            _log(request, f"end-silence {silence}", "The silence has ended.")
+    return redirect("alerts")
+
+
+def _posted(request: HttpRequest) -> Any:
+    """Returns the fields of a POST, which only operators may send, or None for other methods."""
+    if request.method != "POST":
+        return None
+    if not request.user.has_perm(OPERATE):
+        raise PermissionDenied
+    return request.POST
+
+
+@transaction.atomic
+def _silence(request: HttpRequest, form: ReasonForm, check: str, subject: str) -> None:
+    if Silence.objects.filter(until__gt=timezone.now()).count() >= MOST_SILENCES:
+        messages.error(request, f"Nothing was silenced, because there are {MOST_SILENCES} silences. End one first.")
+        return
+    by, reason, until = request.user.get_username(), form.cleaned_data["reason"], form.until()
+    silence = Silence.objects.create(check_name=check, subject=subject, reason=reason, by=by, until=until)
+    _log(request, f"silence {silence}", f"The silence lasts until {until:%Y-%m-%d %H:%M} UTC: {reason}")
+
+
+@transaction.atomic
+def _acknowledge(request: HttpRequest, form: ReasonForm, found: Alert) -> None:
+    by, reason, until = request.user.get_username(), form.cleaned_data["reason"], form.until()
+    Alert.objects.filter(pk=found.pk).update(acknowledged_by=by, acknowledged_reason=reason, acknowledged_until=until)
+    _log(request, f"acknowledge {found}", f"The alert is acknowledged until {until:%Y-%m-%d %H:%M} UTC: {reason}")
+
+
+def _log(request: HttpRequest, what: str, words: str) -> None:
+    Operation.objects.create(by=request.user.get_username(), via="admin", what=what, outcome=HAPPENED, words=words)
+    messages.success(request, words)
+
+
+urlpatterns = [
+    path("", alerts, name="alerts"),
+    path("live/", alerts_live, name="alerts-live"),
+    path("<int:id>/", alert, name="alert"),
+    path("silences/<int:id>/end/", end_silence, name="silence-end"),
+]

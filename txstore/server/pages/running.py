@@ -1,0 +1,37 @@
+"""An operator ends a running transaction or read on this page."""
+
+from __future__ import annotations
+
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.views.decorators.http import require_http_methods
+
+from monitoring.views import whole
+from txstore.errors import StoreError
+from txstore.protocol.workload import owner_of
+from txstore.server.models import OPERATE
+from txstore.server.operations import audit
+
+
+@require_http_methods(["GET", "HEAD", "POST"])
+@admin.site.admin_view
+def end(request: HttpRequest, id: str) -> HttpResponse:
+    """GET asks for confirmation, and POST ends it."""
+    if not request.user.has_perm(OPERATE):
+        raise PermissionDenied
+    try:
+        owner_of(id)
+    except ValueError as error:
+        raise Http404("there is no such transaction") from error
+    if request.method != "POST":
+        return whole(request, "txstore/running_end", "End", {"id": id})
+    try:
+        if audit.cancel(id, request.user.get_username(), "admin"):
+            messages.success(request, "It was ended, and changed nothing.")
+        else:
+            messages.warning(request, "It had already finished.")
+    except StoreError as error:
+        messages.error(request, str(error))
+    return redirect("monitoring:running")

@@ -1,0 +1,33 @@
+"""`python -m txstore.server.pgwire` serves PostgreSQL's protocol, on 127.0.0.1 unless `--address` says otherwise."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+
+import django
+import uvloop
+from django.core.exceptions import ImproperlyConfigured
+
+from txstore.server.config import environment
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m txstore.server.pgwire", description="The SQL server of txstore.")
+    parser.add_argument("--address", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
+    address = parser.parse_args().address
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
+    try:
+        django.setup()
+        from txstore.server.pgwire.server import Server  # these imports need Django's apps to be loaded
+        from txstore.server.pgwire.wire.tls import Tls
+
+        files = environment.sql_certificate(os.environ)
+        uvloop.run(Server(files and Tls(*files)).serve(address, environment.sql_port(os.environ)))
+    except (ImproperlyConfigured, OSError) as error:
+        sys.exit(f"The SQL server cannot start: {error}")
+
+
+if __name__ == "__main__":
+    main()

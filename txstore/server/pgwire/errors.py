@@ -1,0 +1,66 @@
+"""Converts the store's errors to the fields of PostgreSQL's ErrorResponse."""
+
+from __future__ import annotations
+
+from txstore.errors import (
+    DID_NOT_HAPPEN,
+    TIME_UP,
+    BadRequest,
+    NotFound,
+    StoreError,
+    TooManyRequests,
+    TransactionAborted,
+    Unavailable,
+)
+from txstore.protocol import ids
+
+RETRY, CANCELLED = "40001", "57014"
+STATEMENT_TIMEOUT = "statement timeout"
+_FIELDS = {
+    "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
+    "routine": "R",
+}  # fmt: skip
+
+
+class Fatal(Exception):
+    """The connection must end. The default sqlstate is that of a violation of the protocol."""
+
+    def __init__(self, message: str, sqlstate: str = "08P01", hint: str = "") -> None:
+        super().__init__(message)
+        self.fields = {"S": "FATAL", "V": "FATAL", "C": sqlstate, "M": message, "H": hint}
+
+
+def refusal(sqlstate: str, message: str, hint: str = "") -> BadRequest:
+    return BadRequest(message, sqlstate=sqlstate, detail={"hint": hint})
+
+
+def cancelled(reason: str = "user request") -> BadRequest:
+    return refusal(CANCELLED, f"canceling statement due to {reason}")
+
+
+def fields_of(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
+    """Maps the letters of PostgreSQL's fields to their texts."""
+    info = error.info
+    sqlstate = info.sqlstate or ("42704" if isinstance(error, NotFound) else "XX000")
+    fields = {"S": "ERROR", "V": "ERROR", "C": sqlstate, "M": info.message}
+    fields |= {letter: str(info.detail[name]) for name, letter in _FIELDS.items() if name in info.detail}
+    if info.outcome != DID_NOT_HAPPEN and info.transaction:
+        fields["D"] = f"The id of the transaction is {info.transaction}."
+        fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
+        if ids.is_key(info.transaction):
+            fields["H"] = "Send it again under the same idempotency key."
+    elif sqlstate == CANCELLED or (info.conflict is not None and info.conflict.cause == TIME_UP):
+        fields["C"] = CANCELLED
+    elif _may_retry(error) and is_partly_committed:
+        fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
+    elif _may_retry(error):
+        advice = info.conflict.help if info.conflict else ""
+        fields |= {"C": RETRY, "D": advice, "H": "The transaction did not happen, and may succeed if it runs again."}
+    return fields
+
+
+def _may_retry(error: StoreError) -> bool:
+    """A user who has reached a limit must first end other work, so that error keeps its own sqlstate."""
+    is_lost = isinstance(error, TransactionAborted) and error.info.sqlstate == "25P01"  # together with its node
+    is_transient = error.info.retryable or is_lost or isinstance(error, Unavailable)
+    return is_transient and error.info.outcome == DID_NOT_HAPPEN and not isinstance(error, TooManyRequests)

@@ -1,0 +1,264 @@
+"""Keeps a session's settings. The nodes have no sessions, so those that concern them travel with each statement."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from functools import lru_cache
+
+from txstore.client import arguments
+from txstore.errors import NotSupported
+from txstore.protocol import zones
+from txstore.protocol.requests import MAX_STALENESS_MS, TimeSettings
+from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.wire import encodings
+from txstore.version import VERSION
+
+MOST_TIMEOUT_MS = 1_800_000
+MAX_DURATION_MS = 2**31 - 1
+MAX_CHARACTERS = 200
+AS_OF, STALENESS, KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
+LAST_TRANSACTION, COMMITS_BEFORE_DDL = "txstore.last_transaction", "txstore.commit_before_ddl"
+SHARD = "txstore.shard"
+READ_ONLY = "default_transaction_read_only"
+IDLE_IN_TRANSACTION, IDLE_SESSION = "idle_in_transaction_session_timeout", "idle_session_timeout"
+LOCK_TIMEOUT, TRANSACTION_TIMEOUT = "lock_timeout", "transaction_timeout"
+REPORTED = (
+    "application_name", "client_encoding", "DateStyle", READ_ONLY, "in_hot_standby", "integer_datetimes",
+    "IntervalStyle", "is_superuser", "server_encoding", "server_version", "session_authorization",
+    "standard_conforming_strings", "TimeZone",
+)  # fmt: skip
+
+_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1, "": 1, "us": 0.001}
+_SWITCHES = {
+    **dict.fromkeys(("on", "true", "t", "yes", "y", "1"), "on"),
+    **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
+}
+_TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
+# A view or a default would get the mirror's values of these. The nodes also recognize pg_dump by its name.
+_ALWAYS_SENT = ("search_path", "timezone", "server_version", "server_version_num", "application_name")
+_LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
+_INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
+_DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
+_DATE_FORMS = {"iso": "ISO", "sql": "SQL", "postgres": "Postgres", "german": "German"}
+_DATE_ORDERS = {
+    "ymd": "YMD", **dict.fromkeys(("dmy", "euro", "european"), "DMY"),
+    **dict.fromkeys(("mdy", "us", "noneuro", "noneuropean"), "MDY"),
+}  # fmt: skip
+
+Check = Callable[[str], str]
+"""Returns the value to keep. Raises ValueError or KeyError for an invalid one, and NotSupported for a valid one."""
+
+
+def _only(value: str, pattern: str) -> tuple[str, Check]:
+    def check(text: str) -> str:
+        if not re.fullmatch(pattern, text, re.I):
+            raise NotSupported(f"the value {text!r}: it is always {value!r}")
+        return value
+
+    return value, check
+
+
+def _switch(text: str) -> str:
+    return _SWITCHES[text.lower()]
+
+
+def is_on(name: str, text: str) -> bool:
+    if text.lower() not in _SWITCHES:
+        raise refusal("22023", f'parameter "{name}" requires a Boolean value')
+    return _switch(text) == "on"
+
+
+@lru_cache(maxsize=100)
+def _milliseconds(text: str) -> int:
+    if (found := re.fullmatch(r" *(\d{1,10}(?:\.\d*)?|\.\d+) *([a-z]*) *", text, re.ASCII)) is None:
+        raise ValueError(text)
+    return round(float(found[1]) * _UNITS_MS[found[2]])
+
+
+def _timeout(text: str) -> str:
+    """Returns it in the largest unit that divides it, as PostgreSQL shows it."""
+    if (ms := _milliseconds(text)) > MAX_DURATION_MS:
+        raise ValueError(text)
+    return next(f"{ms // size}{unit}" for unit, size in _UNITS_MS.items() if ms % size == 0) if ms else "0"
+
+
+def _float_digits(text: str) -> str:
+    """All positive values mean the shortest text that is exact."""
+    if not -15 <= int(text) <= 3:
+        raise ValueError(text)
+    if int(text) < 1:
+        raise NotSupported(f"the value {text!r}: floats are always shown exactly, so round them in the query")
+    return str(int(text))
+
+
+def _date_style(text: str, current: str) -> str:
+    """The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY."""
+    words = {each.strip(' "').lower() for each in text.split(",")}
+    forms, orders = ({names[each] for each in words if each in names} for names in (_DATE_FORMS, _DATE_ORDERS))
+    if len(forms) > 1 or len(orders) > 1 or words - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
+        raise ValueError(text)
+    form, order = current.split(", ")
+    return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in words else order)}"
+
+
+def _one_of(values: tuple[str, ...]) -> Check:
+    return lambda text: values[values.index(text.lower())]
+
+
+def _search_path(text: str) -> str:
+    if not {each.strip(' "') for each in text.split(",")} <= {"", "$user", "public", "pg_catalog"}:
+        raise NotSupported(f"the value {text!r}: name other schemas than public in each statement")
+    return text
+
+
+_FIXED = {
+    "server_version": f"18.0 (txstore {VERSION})", "server_version_num": "180000", "server_encoding": "UTF8",
+    "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
+}  # fmt: skip
+_SERIALIZABLE = _only("serializable", "serializable|repeatable read|read (un)?committed")
+_SPEED_HINTS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
+# Both values mean the same here, as they do in a PostgreSQL that has no policies, no functions, only standard strings,
+# and no read-only transaction that can fail.
+_EQUIVALENT = {
+    "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
+    "default_transaction_deferrable": "off",
+}  # fmt: skip
+_SETTABLE: dict[str, tuple[str, Check]] = {
+    **{name: (value, str) for name, value in _SPEED_HINTS.items()},
+    **{name: (value, _switch) for name, value in _EQUIVALENT.items()},
+    **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
+    "client_min_messages": ("notice", _one_of(_LEVELS)),
+    "default_table_access_method": _only("heap", "heap"),
+    "default_tablespace": _only("", "|pg_default"),
+    "extra_float_digits": ("1", _float_digits),
+    "role": _only("none", "none"),
+    "xmloption": _only("content", "content"),
+    "application_name": ("", str),
+    "bytea_output": _only("hex", "hex"),
+    "client_encoding": ("UTF8", encodings.canonical),
+    "datestyle": ("ISO, MDY", str),
+    "default_transaction_isolation": _SERIALIZABLE,
+    "transaction_isolation": _SERIALIZABLE,
+    "intervalstyle": ("postgres", _one_of(_INTERVAL_STYLES)),
+    "standard_conforming_strings": _only("on", "on|true"),
+    "timezone": ("UTC", zones.canonical),
+    "search_path": ('"$user", public', _search_path),
+    "statement_timeout": ("1min", _timeout),
+    READ_ONLY: ("off", _switch),
+    AS_OF: ("", str),
+    SHARD: ("", str),
+    STALENESS: ("0", lambda text: str(min(_milliseconds(text), MAX_STALENESS_MS))),
+    KEY: ("", arguments.key),
+    COMMITS_BEFORE_DDL: ("off", _switch),
+}
+
+Saved = tuple[dict[str, str], dict[str, str]]
+
+
+class Settings:
+    """Names are in lower case. `facts` are settings that the client cannot change. The other attributes follow from
+    the settings, and are kept because every statement needs them. So are the `identities`, which are the
+    `Statement.session` of a reader and of a writer.
+
+    `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
+    each of its requests, such as a batch of COPY. The nodes get the longer `timeout_ms`, because they give up early."""
+
+    def __init__(self, user: str, pid: int) -> None:
+        self._pid = pid
+        self.facts = {"session_authorization": user, LAST_TRANSACTION: ""}
+        self._initial: dict[str, str] = {}
+        self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
+        self._local: dict[str, str] = {}
+        self._reported: dict[str, str] = {}
+        self._on_change()
+
+    def _on_change(self) -> None:
+        self._may_differ = True
+        self.encoding = encodings.ENCODINGS[self["client_encoding"]]
+        given = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
+        self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in given])
+        self.hides_public = "public" not in self["search_path"]
+        self.identities = _identities(self["session_authorization"], self._pid, *[self[name] for name in _ALWAYS_SENT])
+        self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
+        timeout_ms = _milliseconds(self["statement_timeout"])
+        is_chosen = any("statement_timeout" in each for each in (self._local, self._changed, self._initial))
+        self.statement_timeout_ms = timeout_ms if is_chosen else 0
+        self.request_timeout_ms = min(timeout_ms or MOST_TIMEOUT_MS, MOST_TIMEOUT_MS)
+        self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MOST_TIMEOUT_MS)
+
+    def __contains__(self, name: str) -> bool:
+        return name in _SETTABLE or name in _FIXED or name in self.facts
+
+    def __getitem__(self, name: str) -> str:
+        for values in (self._local, self._changed, self._initial, self.facts, _FIXED):
+            if name in values:
+                return values[name]
+        return _SETTABLE[name][0]
+
+    def with_all(self, identity: str, is_read_only: bool) -> str:
+        """Adds all settings to one of the `identities`."""
+        values = {name: self[name] for name in (*_SETTABLE, *_FIXED, *self.facts)}
+        values["transaction_read_only"] = "on" if is_read_only else "off"
+        return json.dumps(json.loads(identity) | {"settings": values})
+
+    def start_with(self, name: str, text: str) -> None:
+        """Sets the value to which RESET returns."""
+        self._initial[name] = _checked(name, text, self)
+        self._on_change()
+
+    def set(self, name: str, text: str | None, is_local: bool = False) -> None:
+        """None resets the value. Raises BadRequest."""
+        value = _checked(name, self[name] if text is None and name in self else text or "", self)
+        value = self._initial.get(name, _SETTABLE[name][0]) if text is None else value
+        others = {each: kept for each, kept in self._local.items() if each != name}
+        changed = self._changed | {name: value}
+        if text is None:
+            del changed[name]
+        self.restore((self._changed, others | {name: value}) if is_local else (changed, others))
+
+    def saved(self) -> Saved:
+        return self._changed, self._local
+
+    def restore(self, saved: Saved) -> None:
+        self._changed, self._local = saved
+        self._on_change()
+
+    def end_transaction(self) -> None:
+        if self._local:
+            self.restore((self._changed, {}))
+
+    def news(self) -> list[tuple[str, str]]:
+        """Returns the settings that clients follow, if they have changed since the last call."""
+        if not self._may_differ:
+            return []
+        values = {name: self[name.lower()] for name in REPORTED}
+        found = [(name, value) for name, value in values.items() if self._reported.get(name) != value]
+        self._reported, self._may_differ = values, False
+        return found
+
+    def wants(self, severity: str) -> bool:
+        """Returns whether the client wants notices of this severity."""
+        return _LEVELS.index(severity.lower()) >= _LEVELS.index(self["client_min_messages"])
+
+
+@lru_cache(maxsize=4_000)
+def _identities(user: str, pid: int, *values: str) -> list[str]:
+    settings = dict(zip(_ALWAYS_SENT, values, strict=True))
+    return [json.dumps({"user": user, "pid": pid, "role": role, "settings": settings}) for role in ("reader", "writer")]
+
+
+def _checked(name: str, text: str, settings: Settings) -> str:
+    if name not in _SETTABLE:
+        if name in settings:
+            raise refusal("55P02", f'parameter "{name}" cannot be changed')
+        raise refusal("42704", f'unrecognized configuration parameter "{name:.80}"', "See docs/connecting.md.")
+    try:
+        if len(text) > MAX_CHARACTERS:
+            raise ValueError(text)
+        return _date_style(text, settings[name]) if name == "datestyle" else _SETTABLE[name][1](text)
+    except (ValueError, KeyError):
+        raise refusal("22023", f'invalid value for parameter "{name}": "{text:.80}"') from None
+    except NotSupported as error:
+        raise NotSupported(f"{name} cannot have {error}") from None

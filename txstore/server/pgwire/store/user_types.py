@@ -1,0 +1,63 @@
+"""Looks up the enums, composite types and domains behind the ids that a session's messages have.
+
+An id never gets another definition, except for more labels of an enum. So a session asks only once for each.
+Only the row type of a table or a view may change, so each statement asks for it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from txstore.errors import NotSupported
+from txstore.protocol.requests import FIRST_TYPE_ID
+from txstore.server.pgwire.commands import split
+from txstore.server.pgwire.store.transactions import Transactions
+from txstore.server.pgwire.users import Kept, User
+from txstore.server.pgwire.wire import types
+from txstore.server.pgwire.wire.types import UserType
+
+MAX_PARTS = 2_000  # each statement builds their converters on the event loop
+
+(_DEFINITIONS,) = split("""SELECT coalesce(json_object_agg(oid, json_build_array(format_type(oid, NULL),
+    CASE WHEN typelem <> 0 THEN 'a' ELSE typtype END,
+    ARRAY(SELECT atttypid::int8 FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 ORDER BY attnum)
+        || array_remove(ARRAY[typelem::int8, typbasetype::int8], 0),
+    EXISTS (SELECT FROM pg_class WHERE reltype IN (t.oid, typelem) AND relkind <> 'c'))), '{}')
+FROM pg_type AS t WHERE oid = ANY ($1::text::oid[])""")
+
+
+class UserTypes:
+    """The coroutines raise StoreError."""
+
+    def __init__(self, user: User, transactions: Transactions) -> None:
+        self._transactions, self._known = transactions, Kept[UserType](user)
+
+    def clear(self) -> None:
+        self._known.clear()
+
+    async def casts(self, oids: Sequence[int]) -> list[str]:
+        """Returns the SQL for each type, or "" if it is unknown."""
+        found = await self._definitions(oids)
+        return [found[oid].sql if oid in found else types.cast_to(oid) for oid in oids]
+
+    async def with_parts(self, oids: Iterable[int]) -> dict[int, UserType]:
+        """Returns the user's types among these, and those that they consist of."""
+        found: dict[int, UserType] = {}
+        for _ in range(types.MAX_DEPTH):
+            if not (new := await self._definitions(oids)):
+                break
+            found |= new
+            if sum([len(each.parts) for each in found.values()]) > MAX_PARTS:
+                raise NotSupported(f"the binary format of types with over {MAX_PARTS} fields: use the text format")
+            oids = {part for each in new.values() for part in each.parts} - found.keys()
+        return found
+
+    async def _definitions(self, oids: Iterable[int]) -> dict[int, UserType]:
+        wanted = {oid for oid in oids if oid >= FIRST_TYPE_ID}
+        if missing := [str(oid) for oid in wanted if (kept := self._known.get(str(oid))) is None or kept.may_change]:
+            answer = await self._transactions.evaluate(_DEFINITIONS, [f"{{{','.join(missing)}}}"])
+            for key, each in msgspec.json.decode(answer or "", type=dict[str, UserType]).items():
+                self._known.put(key, each, len(each.sql) + 40 * len(each.parts))
+        return {oid: known for oid in wanted if (known := self._known.get(str(oid))) is not None}

@@ -1,0 +1,52 @@
+"""Ends a session that is idle, or in one transaction, for longer than its settings allow.
+
+The statement timeout is in store/interrupts.py, and the shards enforce the lock timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from txstore.server.pgwire.settings import IDLE_IN_TRANSACTION, IDLE_SESSION, TRANSACTION_TIMEOUT, Settings
+
+_ERRORS = {
+    IDLE_IN_TRANSACTION: ("terminating connection due to idle-in-transaction timeout", "25P03"),
+    IDLE_SESSION: ("terminating connection due to idle-session timeout", "57P05"),
+    TRANSACTION_TIMEOUT: ("terminating connection due to transaction timeout", "25P04"),
+}
+
+
+class Timeouts:
+    """Keeps a timer for each of these settings. `terminate` takes a message and a sqlstate."""
+
+    def __init__(self, settings: Settings, terminate: Callable[[str, str], None]) -> None:
+        self._settings, self._terminate = settings, terminate
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+
+    def on_statement(self) -> None:
+        if self._timers:
+            self._stop(IDLE_IN_TRANSACTION)
+            self._stop(IDLE_SESSION)
+        self._start(TRANSACTION_TIMEOUT)
+
+    def on_idle(self, is_in_transaction: bool) -> None:
+        if is_in_transaction:
+            self._start(TRANSACTION_TIMEOUT)  # the last statement may have set it
+        self._start(IDLE_IN_TRANSACTION if is_in_transaction else IDLE_SESSION)
+
+    def stop(self) -> None:
+        """Call it when a transaction or the session ends."""
+        while self._timers:
+            self._timers.popitem()[1].cancel()
+
+    def _start(self, name: str) -> None:
+        """As in PostgreSQL, a running timer keeps its time, unless the setting has become 0."""
+        if not (ms := self._settings.timeouts_ms[name]):
+            self._stop(name)
+        elif name not in self._timers:
+            self._timers[name] = asyncio.get_running_loop().call_later(ms / 1000, self._terminate, *_ERRORS[name])
+
+    def _stop(self, name: str) -> None:
+        if name in self._timers:
+            self._timers.pop(name).cancel()

@@ -1,0 +1,192 @@
+"""Looks up Django's users, and rations what each of them may use on this server.
+
+*Invariant*: a change of a user's rights reaches an open session before its next statement after CHECK_EVERY_S.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
+from typing import Generic, NamedTuple, Protocol, TypeVar
+from weakref import WeakValueDictionary, finalize
+
+from django.contrib.auth.models import User as DjangoUser
+from django.db import Error, connection
+
+from txstore.errors import TooManyRequests, Unavailable
+from txstore.server.accounts import scram
+from txstore.server.models import READ, WRITE
+from txstore.server.pgwire.errors import Fatal
+from txstore.server.pgwire.turns import Turns
+
+CHECK_EVERY_S = 5.0
+MOST_CONNECTIONS = 1_000
+MOST_REQUESTS = 64  # more statements outside transactions wait, so that they cannot take all connections to the nodes
+MAX_KEPT_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
+ENTRY_BYTES = 1_000
+LONG_BYTES = 5_000  # converting more than this could hold up the event loop
+
+T = TypeVar("T")
+
+# Strangers can keep the first thread busy, so the checks of open sessions have their own.
+_LOG_INS, _CHECKS = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
+_CONVERTING = ThreadPoolExecutor(8, "converts")
+_logging_in = WeakValueDictionary[str, asyncio.Lock]()  # by address
+
+
+class Account(NamedTuple):
+    id: int
+    name: str
+    may_read: bool
+    may_write: bool
+    verifier: scram.Verifier | None
+
+
+class Stoppable(Protocol):
+    """A session offers this to the other sessions of its user."""
+
+    def cancel(self) -> None: ...
+
+    def terminate(self, reason: str) -> None: ...
+
+
+async def for_stranger(address: str, function: Callable[[], T]) -> T:
+    """Runs a step of a log-in. The addresses take turns. Raises Unavailable."""
+    async with _logging_in.setdefault(address, asyncio.Lock()):
+        return await _in_thread(_LOG_INS, function)
+
+
+async def _in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+    """Runs a function that may use Django's database or cache. Raises Unavailable."""
+    return await asyncio.get_running_loop().run_in_executor(thread, _guarded, function)
+
+
+def _guarded(function: Callable[[], T]) -> T:
+    try:
+        return function()
+    except Error as error:
+        connection.close()
+        raise Unavailable("the database of users is unavailable, so nothing was done") from error
+
+
+def look_up(**condition: object) -> Account | None:
+    """Returns the active user who meets the condition."""
+    user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
+    if user is None:
+        return None
+    return Account(user.pk, user.username, user.has_perm(READ), user.has_perm(WRITE), scram.verifier_of(user))
+
+
+class User:
+    """All sessions of one user share this."""
+
+    def __init__(self, account: Account) -> None:
+        self.account = account
+        self.sessions: dict[int, Stoppable] = {}  # by their numbers
+        self.kept_bytes = self.spooled_bytes = self.advisory_locks = 0
+        self.requests = asyncio.Semaphore(MOST_REQUESTS)
+        self.turns = Turns()
+        # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
+        # which may be waiting for its locks. So the key says whether the session has one.
+        self.notifying = {False: asyncio.Lock(), True: asyncio.Lock()}
+        self._checked_at = time.monotonic()
+        self._checking, self._converting = asyncio.Lock(), asyncio.Lock()
+
+    def update(self, account: Account) -> None:
+        self.account, self._checked_at = account, time.monotonic()
+
+    async def check(self) -> None:
+        """Raises Fatal if the user may not read any more."""
+        if time.monotonic() > self._checked_at + CHECK_EVERY_S:
+            async with self._checking:
+                if time.monotonic() > self._checked_at + CHECK_EVERY_S:
+                    found = await _in_thread(_CHECKS, lambda: look_up(pk=self.account.id))
+                    self.update(found or self.account._replace(may_read=False, may_write=False))
+        if not self.account.may_read:
+            raise Fatal(f'the user "{self.account.name}" may not read the store any more', "28000")
+
+    async def convert(self, size: int, function: Callable[[], T]) -> T:
+        """Runs a function that works on `size` bytes. Long work gets a thread, of which a user has one at a time."""
+        if size <= LONG_BYTES:
+            return function()
+        async with self._converting:
+            return await asyncio.get_running_loop().run_in_executor(_CONVERTING, function)
+
+    def require_room(self, size: int = 0) -> None:
+        """Raises TooManyRequests unless the user may hold this much more memory."""
+        if self.kept_bytes + size > MAX_KEPT_BYTES:
+            words = f"this user's prepared statements, cursors and unread results have over {MAX_KEPT_BYTES >> 20} MiB"
+            raise TooManyRequests(f"{words}: close some, or read many rows in a READ ONLY transaction")
+
+    def reserve(self, size: int) -> None:
+        """Counts memory until `release`. Raises TooManyRequests."""
+        self.require_room(size)
+        self.hold(size)
+
+    def hold(self, size: int) -> None:
+        """Counts memory that cannot be refused any more, until `release`. The user's next statements are refused."""
+        self.kept_bytes += size
+
+    def release(self, size: int) -> None:
+        self.kept_bytes -= size
+
+    def reserving(self, size: int) -> AbstractContextManager[None]:
+        """Counts memory during the block. Raises TooManyRequests, unless `size` is 0."""
+        if size:
+            self.require_room(size)
+        return self.holding(size)
+
+    @contextmanager
+    def holding(self, size: int) -> Iterator[None]:
+        """Holds memory during the block."""
+        self.hold(size)
+        try:
+            yield
+        finally:
+            self.release(size)
+
+    def hold_for(self, holder: object, size: int) -> None:
+        """Holds memory for as long as `holder` exists."""
+        self.hold(size)
+        finalize(holder, self.release, size).atexit = False
+
+
+class Kept(Generic[T]):
+    """Holds a session's objects by name, and counts their memory against the user's limit."""
+
+    def __init__(self, user: User) -> None:
+        self._user = user
+        self._objects: dict[str, tuple[T, int]] = {}
+
+    def __iter__(self) -> Iterator[tuple[str, T]]:
+        return iter([(name, each) for name, (each, _) in self._objects.items()])
+
+    def get(self, name: str) -> T | None:
+        found = self._objects.get(name)
+        return None if found is None else found[0]
+
+    def put(self, name: str, value: T, size: int) -> None:
+        self.drop(name)
+        size += ENTRY_BYTES + len(name)
+        self._user.reserve(size)
+        self._objects[name] = value, size
+
+    def drop(self, name: str) -> None:
+        if name in self._objects:
+            self._user.release(self._objects.pop(name)[1])
+
+    def saved(self) -> dict[str, tuple[T, int]]:
+        """Returns each object with its size."""
+        return dict(self._objects)
+
+    def restore(self, saved: dict[str, tuple[T, int]]) -> None:
+        self.clear()
+        self._objects = dict(saved)
+        self._user.hold(sum([size for _, size in saved.values()]))
+
+    def clear(self) -> None:
+        for name in list(self._objects):
+            self.drop(name)

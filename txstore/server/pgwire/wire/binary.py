@@ -1,0 +1,370 @@
+"""Converts between the text format of values, which the nodes use, and PostgreSQL's binary format.
+
+The layouts are those of PostgreSQL's `send` and `recv` functions. psycopg has such converters, but they trust their
+input, and their Python values lose months and infinities.
+
+*Left out*: geometric types, bit strings, anonymous records, and the types of full-text search.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import struct
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, time, timedelta
+from decimal import Decimal
+from functools import cache, partial
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from txstore.errors import NotSupported, TooLarge
+from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.requests import FIRST_TYPE_ID
+from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.wire import messages, types
+from txstore.server.pgwire.wire.encodings import Encoding
+from txstore.server.pgwire.wire.messages import Fields
+from txstore.server.pgwire.wire.types import UserType
+
+MALFORMED = "22P03"
+
+_EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (a TIMESTAMPTZ counts from this time in UTC)
+_MICROSECOND, _DAY, _CYCLE = timedelta(microseconds=1), timedelta(days=1), timedelta(days=146_097)
+_SPECIAL_NUMERICS = {"NaN": 0xC000, "Infinity": 0xD000, "-Infinity": 0xF000}
+_INTERVAL = re.compile(r"(?:(\S+) years? ?)?(?:(\S+) mons? ?)?(?:(\S+) days? ?)?(?:([+-]?)(\d+):(\d+):(\S+))?")
+_INFINITE_INTERVALS = {"infinity": (2**63 - 1, 2**31 - 1, 2**31 - 1), "-infinity": (-(2**63), -(2**31), -(2**31))}
+_ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*+"|[^{},"]++', re.S)
+_ESCAPED = re.compile(r"\\(.)", re.S)
+_EMPTY, _HAS_LOWER, _HAS_UPPER, _NO_LOWER, _NO_UPPER = 1, 2, 4, 8, 16  # the flags of a range
+_RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
+_MULTIRANGES = {4451: 3904, 4532: 3906, 4533: 3908, 4534: 3910, 4535: 3912, 4536: 3926}
+_RANGE = re.compile(r"[\[(][^\])]*+.")
+_FIELD = re.compile(r'((?:"[^"]*+")++|[^,)]*+)[,)]')
+_DOUBLED = re.compile(r'(["\\])\1')
+_TEXTS, _JSONB = (18, 19, 25, 114, 142, 1042, 1043, types.VOID), 3802
+_MOST_DIMENSIONS, _MOST_ZEROS, _MOST_GROWTH, _MOST_CHARACTERS = 6, 100, 10, MAX_ROW_BYTES
+
+
+class Codec(NamedTuple):
+    pack: Callable[[str], bytes]
+    unpack: Callable[[bytes], str]
+
+
+def _number(layout: str, parse: Callable[[str], Any]) -> Codec:
+    form = struct.Struct(f">{layout}")
+    return Codec(lambda text: form.pack(parse(text)), lambda data: str(form.unpack(data)[0]))
+
+
+def _since_epoch(text: str) -> timedelta:
+    """Python knows only the years 1 to 9999, but the calendar repeats every 400 years."""
+    digits, _, rest = text.removesuffix(" BC").partition("-")
+    if len(digits) < 4:
+        raise ValueError("the date is not in ISO 8601")
+    cycles, year = divmod((1 - int(digits) if text.endswith(" BC") else int(digits)) - _EPOCH.year, 400)
+    moment = datetime.fromisoformat(f"{_EPOCH.year + year}-{rest}")
+    return moment.replace(tzinfo=None) - _EPOCH - (moment.utcoffset() or timedelta()) + cycles * _CYCLE
+
+
+def _moment(layout: str, unit: timedelta, suffix: str = "") -> Codec:
+    form = struct.Struct(f">{layout}")
+    end = 1 << 8 * form.size - 1
+    infinite = {"infinity": end - 1, "-infinity": -end}
+    words = {value: word for word, value in infinite.items()}
+
+    def pack(text: str) -> bytes:
+        if text in infinite:
+            return form.pack(infinite[text])
+        return form.pack(_since_epoch(text) // unit)
+
+    def unpack(data: bytes) -> str:
+        (count,) = form.unpack(data)
+        return words.get(count) or f"{_EPOCH + count * unit}{suffix}"
+
+    return Codec(pack, unpack)
+
+
+def _micros(hours: str, minutes: str, seconds: str) -> int:
+    return (int(hours) * 60 + int(minutes)) * 60_000_000 + int(Decimal(seconds) * 1_000_000)
+
+
+def _unpack_time(data: bytes) -> str:
+    since = struct.unpack(">q", data)[0] * _MICROSECOND
+    if not timedelta() <= since <= _DAY:
+        raise ValueError("the time is out of range")
+    return "24:00:00" if since == _DAY else str((_EPOCH + since).time())
+
+
+def _pack_zoned_time(text: str) -> bytes:
+    clock = re.split("[+-]", text)[0]
+    offset = time.fromisoformat(f"00:00{text[len(clock) :]}").utcoffset() or timedelta()
+    return struct.pack(">qi", _micros(*clock.split(":")), -int(offset.total_seconds()))
+
+
+def _unpack_zoned_time(data: bytes) -> str:
+    (west,) = struct.unpack(">i", data[8:])
+    return f"{_unpack_time(data[:8])}{'-' if west > 0 else '+'}{timedelta(seconds=abs(west))}"
+
+
+def _pack_interval(text: str) -> bytes:
+    if text in _INFINITE_INTERVALS:
+        return struct.pack(">qii", *_INFINITE_INTERVALS[text])
+    if (found := _INTERVAL.fullmatch(text)) is None:
+        raise ValueError("the interval has another style")
+    years, months, days, sign, *clock = found.groups("0")
+    return struct.pack(">qii", _micros(*clock) * (-1 if sign == "-" else 1), int(days), int(years) * 12 + int(months))
+
+
+def _unpack_interval(data: bytes) -> str:
+    micros, days, months = fields = struct.unpack(">qii", data)
+    finite = f"{months:+} months {days:+} days {micros:+} microseconds"  # in the SQL standard, one sign counts for all
+    return next((word for word, each in _INFINITE_INTERVALS.items() if each == fields), finite)
+
+
+def _pack_numeric(text: str) -> bytes:
+    """The digits have the base 10,000, and `weight` is the power of the first one."""
+    if text in _SPECIAL_NUMERICS:
+        return struct.pack(">HhHH", 0, 0, _SPECIAL_NUMERICS[text], 0)
+    whole, _, fraction = text.removeprefix("-").partition(".")
+    figures = "0" * (-len(whole) % 4) + whole + fraction + "0" * (-len(fraction) % 4)
+    digits = [int(figures[at : at + 4]) for at in range(0, len(figures), 4)]
+    used = [at for at, digit in enumerate(digits) if digit]
+    digits, weight = (digits[used[0] : used[-1] + 1], (len(whole) - 1) // 4 - used[0]) if used else ([], 0)
+    return struct.pack(f">HhHH{len(digits)}H", len(digits), weight, 0x4000 * (text[0] == "-"), len(fraction), *digits)
+
+
+def _unpack_numeric(data: bytes) -> str:
+    """The text has an exponent, so that a few bytes cannot grow to a hundred thousand zeros."""
+    count, weight, sign, scale = struct.unpack(">HhHH", data[:8])
+    digits = struct.unpack(f">{count}H", data[8:])
+    if special := next((word for word, each in _SPECIAL_NUMERICS.items() if each == sign), ""):
+        return special
+    if sign not in (0, 0x4000) or max(digits, default=0) > 9999:
+        raise ValueError("the sign or a digit is invalid")
+    figures, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
+    if scale or exponent < 0:  # the last figure must be the last one that is shown
+        if (zeros := exponent + scale if digits else 0) > _MOST_ZEROS:
+            raise NotSupported(f"a binary NUMERIC that ends in over {_MOST_ZEROS} zeros: send it as text")
+        figures, exponent = figures + "0" * zeros if zeros >= 0 else figures[:zeros], -scale
+    return f"{'-' if sign else ''}{figures or 0}e{exponent}"
+
+
+def _pack_address(is_network: bool, text: str) -> bytes:
+    found = ipaddress.ip_interface(text)
+    return (
+        bytes([2 if found.version == 4 else 3, found.network.prefixlen, is_network, len(found.packed)]) + found.packed
+    )
+
+
+def _unpack_jsonb(encoding: Encoding, data: bytes) -> str:
+    if data[:1] != b"\1":
+        raise ValueError("the version of the format is unknown")
+    return encoding.decode(data[1:])
+
+
+def _too_long() -> TooLarge:
+    return TooLarge(
+        f"a binary value has a text of over {_MOST_CHARACTERS} characters, or {_MOST_GROWTH} times its size"
+    )
+
+
+def _listed(texts: Iterable[str], data: bytes) -> str:
+    """Joins the parts of the value `data`. Each level of nesting doubles their quotes, so it limits their length."""
+    found, room = [], min(_MOST_GROWTH * len(data), _MOST_CHARACTERS)
+    for text in texts:
+        if (room := room - len(text)) < 0:
+            raise _too_long()
+        found.append(text)
+    return ",".join(found)
+
+
+def _quoted(text: str) -> str:
+    if len(text) > _MOST_CHARACTERS:
+        raise _too_long()
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def _pack_range(element: Codec, text: str) -> bytes:
+    if text == "empty":
+        return bytes([_EMPTY])
+    lower, upper = (each.strip('"') for each in text[1:-1].split(","))
+    flags = _HAS_LOWER * (text[0] == "[") | _HAS_UPPER * (text[-1] == "]") | _NO_LOWER * (not lower)
+    return bytes([flags | _NO_UPPER * (not upper)]) + messages.cells([element.pack(x) for x in (lower, upper) if x])
+
+
+def _unpack_range(element: Codec, data: bytes) -> str:
+    fields = Fields(data, MALFORMED)
+    flags = fields.take(1)[0]
+    if flags & _EMPTY:
+        return "empty"
+    bounds = ["" if flags & no else _quoted(element.unpack(fields.cell() or b"")) for no in (_NO_LOWER, _NO_UPPER)]
+    fields.end()
+    return f"{'[' if flags & _HAS_LOWER else '('}{','.join(bounds)}{']' if flags & _HAS_UPPER else ')'}"
+
+
+def _pack_multirange(element: Codec, text: str) -> bytes:
+    ranges = [element.pack(each[0]) for each in _RANGE.finditer(text)]
+    return len(ranges).to_bytes(4, "big") + messages.cells(ranges)
+
+
+def _unpack_multirange(element: Codec, data: bytes) -> str:
+    fields = Fields(data, MALFORMED)
+    ranges = [element.unpack(fields.cell() or b"") for _ in range(fields.integer())]
+    fields.end()
+    return "{" + ",".join(ranges) + "}"
+
+
+def _pack_array(oid: int, element: Codec, text: str) -> bytes:
+    start, values, depth = text.index("{"), list[bytes | None](), 0
+    counts = [0] * (_MOST_DIMENSIONS + 2)  # of the lists or values that begin at each depth
+    for token in (each[0] for each in _ARRAY_TOKEN.finditer(text, start)):  # findall would keep the GIL
+        counts[depth] += token != "}"
+        depth += (token == "{") - (token == "}")
+        if token[0] == '"':
+            values.append(element.pack(_ESCAPED.sub(r"\1", token[1:-1])))
+        elif token not in ("{", "}"):
+            values.append(None if token == "NULL" else element.pack(token))
+    sizes = [counts[at + 1] // counts[at] for at in range(_MOST_DIMENSIONS) if counts[at + 1]]
+    firsts = [int(each) for each in re.findall(r"\[(-?\d+)", text[:start])] or [1] * len(sizes)
+    shape = b"".join([struct.pack(">ii", *each) for each in zip(sizes, firsts, strict=True)])
+    return struct.pack(">iiI", len(sizes), None in values, oid) + shape + messages.cells(values)
+
+
+def _differ(given: int, oid: int) -> bool:
+    """As in PostgreSQL, only built-in types must match. asyncpg sends a domain under the id of its base type."""
+    return given != oid and max(given, oid) < FIRST_TYPE_ID
+
+
+def _unpack_array(oid: int, element: Codec, data: bytes) -> str:
+    fields = Fields(data, MALFORMED)
+    dimensions, _, given = fields.integer(), fields.integer(), fields.integer()
+    if not 0 <= dimensions <= _MOST_DIMENSIONS or _differ(given, oid):
+        raise ValueError("the dimensions or the type of the elements are wrong")
+    shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
+
+    def read(depth: int) -> str:
+        if depth < dimensions:
+            return "{" + _listed((read(depth + 1) for _ in range(shape[depth][0])), data) + "}"
+        cell = fields.cell()
+        return "NULL" if cell is None else _quoted(element.unpack(cell))
+
+    text = read(0) if shape and min(shape)[0] > 0 else "{}"
+    fields.end()
+    if text == "{}" or all(first == 1 for _, first in shape):
+        return text
+    return "".join([f"[{first}:{first + size - 1}]" for size, first in shape]) + f"={text}"
+
+
+def _pack_record(fields: Sequence[tuple[int, Codec]], text: str) -> bytes:
+    parts, values = [len(fields).to_bytes(4, "big")], _FIELD.finditer(text, 1) if fields else ()
+    for (oid, codec), found in zip(fields, values, strict=True):
+        value = _DOUBLED.sub(r"\1", found[1][1:-1]) if found[1].startswith('"') else found[1] or None
+        parts += [oid.to_bytes(4, "big"), messages.cells([None if value is None else codec.pack(value)])]
+    return b"".join(parts)
+
+
+def _unpack_record(fields: Sequence[tuple[int, Codec]], data: bytes) -> str:
+    given = Fields(data, MALFORMED)
+    if given.integer() != len(fields):
+        raise ValueError("the number of fields is wrong")
+
+    def read(oid: int, codec: Codec) -> str:
+        if _differ(given.integer(), oid):
+            raise ValueError("the type of a field is wrong")
+        cell = given.cell()
+        return "" if cell is None else _quoted(codec.unpack(cell))
+
+    text = _listed((read(*each) for each in fields), data)
+    given.end()
+    return f"({text})"
+
+
+_CODECS = {
+    16: Codec(lambda text: bytes([text == "t"]), lambda data: "t" if struct.unpack("?", data)[0] else "f"),
+    17: Codec(lambda text: bytes.fromhex(text[2:]), lambda data: f"\\x{data.hex()}"),
+    20: _number("q", int),
+    21: _number("h", int),
+    23: _number("i", int),
+    **dict.fromkeys((26, 28), _number("I", int)),
+    **{
+        oid: Codec(partial(_pack_address, oid == 650), lambda data: f"{ipaddress.ip_address(data[4:])}/{data[1]}")
+        for oid in (650, 869)
+    },
+    700: _number("f", float),
+    701: _number("d", float),
+    829: Codec(lambda text: bytes.fromhex(text.replace(":", "")), lambda data: data.hex(":")),
+    1082: _moment("i", _DAY),
+    1083: Codec(lambda text: struct.pack(">q", _micros(*text.split(":"))), _unpack_time),
+    1114: _moment("q", _MICROSECOND),
+    1184: _moment("q", _MICROSECOND, "+00"),
+    1186: Codec(_pack_interval, _unpack_interval),
+    1266: Codec(_pack_zoned_time, _unpack_zoned_time),
+    1700: Codec(_pack_numeric, _unpack_numeric),
+    2950: Codec(lambda text: UUID(text).bytes, lambda data: str(UUID(bytes=data))),
+}
+
+
+def _array(oid: int, element: Codec) -> Codec:
+    return Codec(partial(_pack_array, oid, element), partial(_unpack_array, oid, element))
+
+
+@cache
+def _built_in(oid: int, encoding: Encoding) -> Codec:
+    if oid in _TEXTS:
+        return Codec(encoding.encode, encoding.decode)
+    if oid == _JSONB:
+        return Codec(lambda text: b"\1" + encoding.encode(text), partial(_unpack_jsonb, encoding))
+    if oid in _RANGES:
+        element = _built_in(_RANGES[oid], encoding)
+        return Codec(partial(_pack_range, element), partial(_unpack_range, element))
+    if oid in _MULTIRANGES:
+        element = _built_in(_MULTIRANGES[oid], encoding)
+        return Codec(partial(_pack_multirange, element), partial(_unpack_multirange, element))
+    if oid in types.ELEMENTS:
+        return _array(types.ELEMENTS[oid], _built_in(types.ELEMENTS[oid], encoding))
+    if oid not in _CODECS:
+        raise NotSupported(f"the binary format of the type {types.NAMES.get(oid, oid)}: cast the value to text")
+    return _CODECS[oid]
+
+
+class Codecs:
+    """Converts the values of one statement, which may have these `user_types`. The methods raise BadRequest."""
+
+    def __init__(self, encoding: Encoding, user_types: Mapping[int, UserType]) -> None:
+        self.encoding, self._user_types = encoding, user_types
+        self._made: dict[tuple[int, int], Codec] = {}
+
+    def packer(self, oid: int) -> Callable[[str], bytes]:
+        """Returns the function that converts PostgreSQL's text of a value."""
+        pack = self._codec(oid).pack
+
+        def packed(text: str) -> bytes:
+            try:
+                return pack(text)
+            except (ValueError, OverflowError):
+                advice = "cast it to text, or RESET DateStyle and IntervalStyle"
+                raise NotSupported(f"the binary format of the value {text!r:.60}: {advice}") from None
+
+        return packed
+
+    def unpacked(self, oid: int, data: bytes) -> str:
+        """Returns a text that PostgreSQL reads as this value."""
+        try:
+            return self._codec(oid).unpack(data)
+        except (ValueError, IndexError, OverflowError, struct.error) as error:
+            raise refusal(MALFORMED, f"incorrect binary data format for the type {oid}: {error}") from None
+
+    def _codec(self, oid: int, depth: int = 0) -> Codec:
+        if oid not in self._user_types or depth >= types.MAX_DEPTH:
+            return _built_in(oid, self.encoding)
+        if (oid, depth) not in self._made:
+            self._made[oid, depth] = self._of_user(self._user_types[oid], depth)
+        return self._made[oid, depth]
+
+    def _of_user(self, type: UserType, depth: int) -> Codec:
+        parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
+        if type.kind == types.COMPOSITE:
+            return Codec(partial(_pack_record, parts), partial(_unpack_record, parts))
+        if type.kind == types.ARRAY:
+            return _array(*parts[0])
+        return parts[0][1] if type.kind == types.DOMAIN else _built_in(types.TEXT, self.encoding)

@@ -1,0 +1,212 @@
+"""Splits a client's bytes into messages, and buffers the answers.
+
+*Invariant*: a connection buffers little more than the one message that is wanted from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from typing import Any
+
+from txstore.server.pgwire.errors import Fatal
+from txstore.server.pgwire.turns import Turns
+from txstore.server.pgwire.wire.messages import CLOSE, FLUSH, SYNC
+
+READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
+MESSAGE_BYTES = 50  # the memory of a message besides its content
+_AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
+
+Position = tuple[int, int]  # the number of writes, and that of the messages which were sent since the last one
+
+
+class Closed(Exception):
+    """The client has gone."""
+
+
+class Channel(asyncio.Protocol):
+    """Calls `on_opened` with itself, `on_drained` whenever it has room again, and `on_closed` at the end. Reading and
+    flushing raise Closed."""
+
+    def __init__(self, on_opened: Callable[[Channel], None]) -> None:
+        self.on_closed: Callable[[], None] = lambda: None
+        self.on_drained: Callable[[], None] = lambda: None
+        self.is_closed = self.is_encrypted = False
+        self.address = ""
+        self.turns = Turns()  # after the log-in, those of its user
+        self._on_opened = on_opened
+        self._loop = asyncio.get_running_loop()
+        self._received = bytearray()
+        self._unsent: list[bytes] = []
+        self._unsent_bytes = self._wanted = self._read_since_farewell = self._writes = 0
+        self._is_full = self._is_paused = False
+        self._farewell = b""
+        self._waiter: asyncio.Future[None] | None = None
+
+    # -- reading
+
+    async def startup(self, most_bytes: int) -> bytes:
+        """Returns the body of a message that has no type."""
+        return await self._body(0, most_bytes)
+
+    async def message(self, most_bytes: int) -> tuple[bytes, bytes]:
+        """Returns the type and the body of the next message."""
+        kind = await self.next_type()
+        self._read_since_farewell += bool(self._farewell)
+        if kind not in _AFTER_COMMIT or self._read_since_farewell > len(_AFTER_COMMIT):
+            self.end_if_asked()
+        return kind, await self._body(1, most_bytes)
+
+    async def next_type(self) -> bytes:
+        """Returns the type of the next message, and leaves the message unread."""
+        await self._fill(1)
+        return bytes(self._received[:1])
+
+    async def is_sync_next(self) -> bool:
+        """Looks past Flush and Close, which some drivers send in between, but only at what has already arrived."""
+        await self._fill(1)
+        at = 0
+        for _ in _AFTER_COMMIT:
+            if (kind := self._received[at : at + 1]) not in (FLUSH, CLOSE) or len(self._received) < at + 5:
+                break
+            at += 1 + int.from_bytes(self._received[at + 1 : at + 5], "big")
+        return kind == SYNC
+
+    async def next_length(self) -> int:
+        await self._fill(5)
+        return int.from_bytes(self._received[1:5], "big")
+
+    async def _body(self, start: int, most_bytes: int) -> bytes:
+        await self._fill(start + 4)
+        length = int.from_bytes(self._received[start : start + 4], "big")
+        if not 4 <= length <= most_bytes:
+            raise Fatal(f"invalid message length {length}: at most {most_bytes} bytes are allowed")
+        await self._fill(start + length)
+        body = bytes(memoryview(self._received)[start + 4 : start + length])
+        del self._received[: start + length]
+        return body
+
+    async def _fill(self, count: int) -> None:
+        self._wanted = count
+        while len(self._received) < count:
+            if self._is_paused and not self.is_closed:
+                self._is_paused = False
+                self._transport.resume_reading()
+            await self._wait()
+
+    async def _wait(self) -> None:
+        self.end_if_asked()
+        if self.is_closed:
+            raise Closed
+        self._waiter = self._loop.create_future()
+        await self._waiter
+
+    # -- writing
+
+    def send(self, message: bytes) -> None:
+        self._unsent.append(message)
+        self._unsent_bytes += len(message)
+
+    @property
+    def position(self) -> Position:
+        return self._writes, len(self._unsent)
+
+    @property
+    def unsent_memory(self) -> int:
+        return self._unsent_bytes + MESSAGE_BYTES * len(self._unsent)
+
+    def take_back(self, position: Position) -> bool:
+        """Drops the messages after `position`. Returns False if the client may already have some."""
+        writes, count = position
+        if writes == self._writes:
+            del self._unsent[count:]
+            self._unsent_bytes = sum(map(len, self._unsent))
+        return writes == self._writes
+
+    @property
+    def has_room(self) -> bool:
+        return not self._is_full and not self._transport.is_closing()
+
+    def send_now(self, message: bytes) -> None:
+        """Sends a message that the client has not asked for. Check `has_room` first."""
+        self.send(message)
+        self._write()
+
+    async def take_turns(self) -> None:
+        """Flushes if much is unsent, and lets other users run if this one has had its turn."""
+        if self._unsent_bytes > WRITE_AT_BYTES:
+            await self.flush()
+        await self.turns.take()
+
+    async def flush(self) -> None:
+        if self.is_closed:
+            raise Closed
+        self._write()
+        while self._is_full:
+            await self._wait()
+
+    def _write(self) -> None:
+        self._transport.write(b"".join(self._unsent))
+        self._unsent, self._unsent_bytes = [], 0
+        self._writes += 1
+
+    def close(self) -> None:
+        """Sends what the kernel takes at once, and drops the rest."""
+        if not self.is_closed and not self._transport.is_closing():
+            self._write()
+            self._transport.abort()
+
+    def ask_to_end(self, farewell: bytes) -> None:
+        """Ends the connection with this message when it next waits, or reads more than the end of a commit."""
+        self._farewell = farewell
+        self._wake()
+
+    def end_if_asked(self) -> None:
+        """Raises Closed after `ask_to_end`."""
+        if self._farewell:
+            self.send(self._farewell)
+            self.close()
+            raise Closed
+
+    async def encrypt(self, context: ssl.SSLContext) -> None:
+        """Accepts a request for TLS. Bytes that came before the handshake could be those of a man in the middle."""
+        if self._received:
+            raise Fatal("received unencrypted data after the request for TLS")
+        self._transport.write(b"S")
+        try:
+            self._transport = await self._loop.start_tls(self._transport, self, context, server_side=True)
+        except OSError as error:
+            raise Closed from error
+        self.is_encrypted = True
+
+    # -- events of the loop
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self.address = (transport.get_extra_info("peername") or [""])[0]
+        self._on_opened(self)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if len(self._received) >= self._wanted + READ_AHEAD_BYTES and not self._is_paused:
+            self._is_paused = True
+            self._transport.pause_reading()
+        self._wake()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.is_closed = True
+        self._wake()
+        self.on_closed()
+
+    def pause_writing(self) -> None:
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        self._is_full = False
+        self._wake()
+        self.on_drained()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)

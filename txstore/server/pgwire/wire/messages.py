@@ -1,0 +1,124 @@
+"""Reads and writes the messages of PostgreSQL's protocol 3.0.
+
+The source is the chapter "Message Formats" of PostgreSQL's manual.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+
+from txstore.protocol.requests import Column
+from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.wire import types
+from txstore.server.pgwire.wire.encodings import UTF8, Encoding
+
+Cells = Sequence[bytes | None]
+
+# These are the types of the messages that a client sends.
+QUERY, PARSE, BIND, DESCRIBE, EXECUTE = b"Q", b"P", b"B", b"D", b"E"
+CLOSE, FLUSH, SYNC, TERMINATE = b"C", b"H", b"S", b"X"
+
+_NULL = b"\xff\xff\xff\xff"
+
+
+class Fields:
+    """Reads the fields of a message or of a binary value. Raises BadRequest with `sqlstate` if they are malformed."""
+
+    __slots__ = ("at", "_body", "_encoding", "_sqlstate")
+
+    def __init__(self, body: bytes, sqlstate: str = "08P01", encoding: Encoding = UTF8) -> None:
+        self._body, self.at, self._sqlstate, self._encoding = body, 0, sqlstate, encoding
+
+    def take(self, count: int) -> bytes:
+        if not 0 <= count <= len(self._body) - self.at:
+            raise refusal(self._sqlstate, "insufficient data left in message")
+        self.at += count
+        return self._body[self.at - count : self.at]
+
+    def count(self) -> int:
+        return int.from_bytes(self.take(2), "big")
+
+    def integer(self) -> int:
+        return int.from_bytes(self.take(4), "big", signed=True)
+
+    def numbers(self, code: str) -> list[int]:
+        """Reads a count, and so many numbers of the type that has this `code` in the module struct."""
+        layout = f">{self.count()}{code}"
+        return list(struct.unpack(layout, self.take(struct.calcsize(layout))))
+
+    def string(self) -> str:
+        return self._encoding.decode(self.take(self._body.find(0, self.at) + 1 - self.at or -1)[:-1])
+
+    def cell(self) -> bytes | None:
+        length = self.integer()
+        return None if length == -1 else self.take(length)
+
+    def end(self) -> None:
+        if self.at < len(self._body):
+            raise refusal(self._sqlstate, "invalid message format")
+
+
+def framed(kind: bytes, body: bytes = b"") -> bytes:
+    return kind + (len(body) + 4).to_bytes(4, "big") + body
+
+
+def strings(*texts: str, encoding: Encoding = UTF8) -> bytes:
+    """A character that the encoding lacks becomes a question mark."""
+    return b"".join([text.replace("\0", "").encode(encoding.codec, "replace") + b"\0" for text in texts])
+
+
+PARSED, BOUND, CLOSED, NO_DATA, SUSPENDED, EMPTY, COPY_DONE = (framed(bytes([kind])) for kind in b"123nsIc")
+
+
+def authentication(step: int, data: bytes = b"") -> bytes:
+    return framed(b"R", step.to_bytes(4, "big") + data)
+
+
+def error(fields: dict[str, str], kind: bytes = b"E", encoding: Encoding = UTF8) -> bytes:
+    return framed(kind, strings(*[letter + text for letter, text in fields.items() if text], "", encoding=encoding))
+
+
+def notice(severity: str, sqlstate: str, message: str) -> bytes:
+    return error({"S": severity, "V": severity, "C": sqlstate, "M": message}, b"N")
+
+
+def notification(sender: int, channel: str, payload: str) -> bytes:
+    return framed(b"A", sender.to_bytes(4, "big") + strings(channel, payload))
+
+
+def notification_in(encoding: Encoding, message: bytes) -> bytes:
+    """Converts what `notification` has returned."""
+    if encoding.is_unicode:
+        return message
+    return framed(b"A", message[5:9] + message[9:].decode().encode(encoding.codec, "replace"))
+
+
+def parameters(oids: Sequence[int]) -> bytes:
+    return framed(b"t", struct.pack(f">H{len(oids)}I", len(oids), *oids))
+
+
+def columns(described: Sequence[Column] | None, formats: Sequence[int], encoding: Encoding) -> bytes:
+    """Returns RowDescription, or NoData for a statement that returns no rows."""
+    if described is None:
+        return NO_DATA
+    parts = [len(described).to_bytes(2, "big")]
+    for column, format in zip(described, formats, strict=True):
+        oid = types.oid_of(column)
+        details = struct.pack(">IHIhiH", 0, 0, oid, types.SIZES.get(oid, -1), column.modifier, format)
+        parts += [strings(column.name, encoding=encoding), details]
+    return framed(b"T", b"".join(parts))
+
+
+def cells(values: Cells) -> bytes:
+    """Returns each value after its length."""
+    return b"".join([_NULL if each is None else len(each).to_bytes(4, "big") + each for each in values])
+
+
+def row(values: Cells) -> bytes:
+    return framed(b"D", len(values).to_bytes(2, "big") + cells(values))
+
+
+def copy_begins(kind: bytes, is_binary: bool, width: int) -> bytes:
+    """`kind` is G if the client sends the rows, and H if the server does."""
+    return framed(kind, struct.pack(f">BH{width}H", is_binary, width, *[is_binary] * width))

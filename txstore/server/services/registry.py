@@ -1,0 +1,84 @@
+"""Registers instances, and judges their health. They are in Django's database, so they outlast an outage of the store.
+
+*Invariant*: an instance is healthy only if its check has passed within its `ttl_s`, and no probe has failed since.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from django.contrib.auth.models import AbstractUser
+from django.db import transaction
+from django.utils import timezone
+
+from monitoring.checks import collect
+from txstore.errors import Forbidden, NotFound, TooLarge
+from txstore.server.models import OPERATE, ServiceInstance
+
+NODES = "txstore"  # the service whose instances are the store's nodes
+MAX_OF_ONE_USER = 1_000
+
+
+class Health(NamedTuple):
+    """`why` says what is wrong with an instance, and is "" for a healthy one."""
+
+    name: str
+    address: str
+    why: str
+
+
+def register(user: AbstractUser, service: str, name: str, **fields: Any) -> Health:
+    """Adds or replaces an instance. For a TTL check, this is also its sign of life. Raises Forbidden or TooLarge."""
+    is_probed, now = fields["kind"] != ServiceInstance.TTL, timezone.now()
+    if service == NODES:
+        raise Forbidden(f"The service {NODES} lists the store's own nodes. Choose another name.")
+    if is_probed and not user.has_perm(OPERATE):
+        raise Forbidden("Only operators may make the worker connect to an address. Use a TTL check.")
+    with transaction.atomic():
+        row, is_new = ServiceInstance.objects.select_for_update().get_or_create(
+            service=service, name=name, defaults={"owner": user, "registered_at": now, **fields}
+        )
+        _require_owner(user, row)
+        if is_new and ServiceInstance.objects.filter(owner=user).count() > MAX_OF_ONE_USER:
+            raise TooLarge(f"A user may register {MAX_OF_ONE_USER} instances. Remove one first.")
+        is_changed = any(getattr(row, field) != value for field, value in fields.items())
+        if is_changed or not is_probed:
+            fields |= {"passed_at": None if is_probed else now, "failure": ""}
+        for field, value in {**fields, "owner": user, "registered_at": now}.items():
+            setattr(row, field, value)
+        row.save()
+    return _health(row)
+
+
+def remove(user: AbstractUser, service: str, name: str) -> None:
+    """Raises NotFound or Forbidden."""
+    if (row := ServiceInstance.objects.filter(service=service, name=name).first()) is None:
+        raise NotFound(f"The service {service} has no instance {name}.")
+    _require_owner(user, row)
+    row.delete()
+
+
+def names(after: str, limit: int) -> list[str]:
+    """Returns the next names of services in bytewise order, which Django's database may not have."""
+    found = {NODES, *ServiceInstance.objects.values_list("service", flat=True).distinct()}
+    return sorted(name for name in found if name > after)[:limit]
+
+
+def instances(service: str) -> list[Health]:
+    if service != NODES:
+        return [_health(row) for row in ServiceInstance.objects.filter(service=service).order_by("name")]
+    status = collect.status().status
+    nodes = [] if status is None else status["nodes"]
+    return [Health(each["name"], each["address"], "" if each["up"] else each["error"]) for each in nodes]
+
+
+def _health(row: ServiceInstance) -> Health:
+    if row.failure or row.passed_at is None:
+        return Health(row.name, row.address, row.failure or "it has not been probed yet")
+    age_s = (timezone.now() - row.passed_at).total_seconds()
+    return Health(row.name, row.address, "" if abs(age_s) < row.ttl_s else f"its check last passed {age_s:.0f} s ago")
+
+
+def _require_owner(user: AbstractUser, row: ServiceInstance) -> None:
+    if row.owner_id != user.pk and not user.has_perm(OPERATE):
+        raise Forbidden(f"Another user has registered the instance {row}.")

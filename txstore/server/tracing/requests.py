@@ -1,0 +1,105 @@
+"""Starts the SDK, and gives each REST request a span.
+
+*Invariants*: a request never waits for the collector. A request without a valid token exports nothing. Spans carry no
+statement texts, values or error messages, because people who may not read the tables may see them.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from typing import Any
+
+from django.http import HttpRequest, HttpResponse
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+from txstore.client.exchange import attempt_ids
+from txstore.server import store
+from txstore.server.tracing import callers_context, traceparent, tracer
+from txstore.server.tracing.databases import WITHOUT_MESSAGES
+from txstore.server.tracing.fetcher import StepFetcher
+from txstore.server.web.callers import USER
+from txstore.server.web.django_calls import ARRIVED
+from txstore.server.web.middleware import API
+from txstore.version import VERSION
+
+SLOW_S = 0.1
+
+
+class RequestSpans:
+    """Django middleware. The SDK reads sampling, batching, headers and certificates from the OTEL_* variables."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
+        service = {"service.name": "txstore", "service.version": VERSION}
+        resource = Resource.create(service).merge(OTELResourceDetector().detect())
+        provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+        provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+        trace.set_tracer_provider(provider)
+        self._get_response, self._fetcher = get_response, StepFetcher(store.cluster, tracer)
+        self._fetcher.start()
+
+    def __call__(self, request: HttpRequest) -> HttpResponse:
+        if not request.path_info.startswith(API):
+            return self._get_response(request)
+        arrived = request.META.get(ARRIVED) or time.monotonic()
+        queued_s = time.monotonic() - arrived
+        began_ns, caller = time.time_ns() - int(queued_s * 1e9), callers_context(request.META)
+        span = tracer.start_span(request.method, caller, trace.SpanKind.SERVER, start_time=began_ns)
+        response, attempts = None, list[str]()
+        collecting = attempt_ids.set(attempts)
+        try:
+            with trace.use_span(span, **WITHOUT_MESSAGES):
+                response = self._get_response(request)
+                response["traceresponse"] = traceparent()
+                return response
+        finally:
+            attempt_ids.reset(collecting)
+            if span.is_recording() and USER in request.META:
+                span.set_attribute("txstore.queued_ms", queued_s * 1000)
+                self._finish(span, request, response, attempts, is_slow=time.monotonic() - arrived > SLOW_S)
+
+    def _finish(
+        self, span: trace.Span, request: HttpRequest, response: Any, attempts: list[str], is_slow: bool
+    ) -> None:
+        """Ends the span. `response` is None if the caller hung up or the request ran out of time."""
+        facts = _attributes(request, response)
+        status, reply = getattr(response, "status_code", 0), getattr(response, "data", None)
+        id = request.resolver_match.kwargs.get("id", "")
+        may_have_ended = status in (409, 504) or getattr(reply, "state", "") in ("committed", "aborted")
+        if id and request.method == "POST" and may_have_ended and not request.path.endswith("/fence"):
+            attempts = [id]
+        # Slow and failed requests have their own allowance, so that a flood of ordinary ones does not hide them.
+        allowance = (request.META[USER], is_slow or "error.type" in facts)
+        facts["txstore.steps_skipped"] = sum(
+            not self._fetcher.add(each, span, allowance, may_be_open=bool(id)) for each in reversed(attempts)
+        )
+        span.update_name(f"{request.method} {facts['http.route']}")
+        span.set_attributes({name: value for name, value in facts.items() if value})
+        if not 200 <= status < 500:
+            span.set_status(trace.StatusCode.ERROR)
+        span.end()
+
+
+def _attributes(request: HttpRequest, response: Any) -> dict[str, Any]:
+    match, reply = request.resolver_match, getattr(response, "data", None)
+    facts = {
+        "http.request.method": request.method,
+        "http.route": "/" + re.sub(r"<\w+:(\w+)>", r"{\1}", match.route),
+        "url.scheme": request.scheme,
+        "user.id": str(request.META[USER]),
+    }
+    if response is None:
+        return facts | {"error.type": "cancelled"}
+    facts["http.response.status_code"] = response.status_code
+    if response.status_code >= 400 and isinstance(reply, dict):
+        facts |= {"error.type": reply["code"], "db.response.status_code": reply.get("sqlstate")}
+        return facts | {"txstore.outcome": reply["outcome"], "txstore.transaction.id": reply.get("transaction")}
+    if match.route.startswith("api/v1/transactions"):
+        facts["txstore.transaction.id"] = getattr(reply, "id", None)
+        facts |= {f"txstore.{name}": getattr(reply, name, None) for name in ("shards", "attempts", "commit_ts", "ts")}
+    return facts

@@ -1,0 +1,106 @@
+"""Lists every address of the web server. Unknown paths below /api/ get a 404 in problem+json."""
+
+from __future__ import annotations
+
+from django.contrib import admin
+from django.urls import include, path, re_path
+from django.views.generic import RedirectView
+
+from txstore.server.accounts import logins
+from txstore.server.api import errors
+from txstore.server.api.endpoints import (
+    alerts,
+    changes,
+    cluster,
+    fates,
+    health,
+    locks,
+    open_transactions,
+    rows,
+    schema,
+    services,
+    tables,
+    tokens,
+    traces,
+    transactions,
+)
+from txstore.server.api.endpoints import nodes as members
+from txstore.server.api.endpoints.running import RunningView
+from txstore.server.pages import docs, doubts, group, nodes, running
+from txstore.server.web.metrics import metrics
+
+admin.autodiscover()
+
+NODE_PAGES = [
+    path("", nodes.nodes, name="nodes"),
+    path("live/", nodes.nodes_live, name="nodes-live"),
+    path("<int:node>/add/", nodes.add, name="node-add"),
+    path("<int:node>/leave/", nodes.leave, name="node-leave"),
+]
+DOUBT_PAGES = [
+    path("", doubts.doubts, name="doubts"),
+    path("live/", doubts.doubts_live, name="doubts-live"),
+    path("databases/", doubts.databases_live, name="doubts-databases"),
+    path("<str:id>/resolve/", doubts.resolve, name="doubt-resolve"),
+]
+PASSWORD_PAGES = [path("login/", logins.login), path("password_change/", logins.change_password)]
+DOCS_PAGES = [
+    path("", docs.index, name="docs"),
+    path("<path:name>", docs.page, name="docs-page"),
+]
+urlpatterns = [
+    path("", RedirectView.as_view(url="/admin/")),
+    path("api/v1/transactions", transactions.TransactionsView.as_view()),
+    path("api/v1/transactions/<str:id>", fates.FateView.as_view(), name="transaction"),
+    path("api/v1/transactions/<str:id>/fence", fates.FenceView.as_view()),
+    path("api/v1/transactions/<str:id>/trace", traces.TraceView.as_view()),
+    path("api/v1/transactions/<str:id>/statements", open_transactions.StatementsView.as_view()),
+    path("api/v1/transactions/<str:id>/commit", open_transactions.CommitView.as_view()),
+    path("api/v1/transactions/<str:id>/rollback", open_transactions.RollbackView.as_view()),
+    path("api/v1/transactions/<str:id>/savepoints", open_transactions.SavepointsView.as_view()),
+    path("api/v1/transactions/<str:id>/savepoints/<str:name>/rollback", open_transactions.RollbackToView.as_view()),
+    path("api/v1/queries", rows.QueriesView.as_view()),
+    path("api/v1/rows/<path:name>", rows.RowsView.as_view()),
+    path("api/v1/changes/<path:name>", changes.ChangesView.as_view()),
+    path("api/v1/locks", locks.LocksView.as_view()),
+    path("api/v1/locks/<str:id>", locks.LeaseView.as_view()),
+    path("api/v1/locks/<str:id>/renew", locks.RenewView.as_view()),
+    path("api/v1/services", services.ServicesView.as_view()),
+    path("api/v1/services/<str:service>", services.ServiceView.as_view()),
+    path("api/v1/services/<str:service>/<str:name>", services.InstanceView.as_view()),
+    path("api/v1/running", RunningView.as_view()),
+    path("api/v1/cluster", cluster.ClusterView.as_view()),
+    path("api/v1/groups/<str:group>/leader", cluster.LeaderView.as_view()),
+    path("api/v1/nodes", members.NodesView.as_view()),
+    path("api/v1/nodes/<int:node>", members.NodeView.as_view()),
+    path("api/v1/nodes/<int:node>/successor", members.SuccessorView.as_view()),
+    path("api/v1/tables", tables.TablesView.as_view()),
+    path("api/v1/tables/<path:name>", tables.TableView.as_view()),
+    path("api/v1/shards", cluster.ShardsView.as_view()),
+    path("api/v1/tokens", tokens.TokensView.as_view()),
+    path("api/v1/tokens/<str:id>", tokens.TokenView.as_view()),
+    path("api/v1/health", health.HealthView.as_view()),
+    path("api/v1/health/flips", health.FlipsView.as_view()),
+    path("api/v1/alerts", alerts.AlertsView.as_view()),
+    path("api/schema/", schema.DocumentView.as_view(), name="schema"),
+    path("api/docs/", schema.DocumentPage.as_view()),
+    re_path("^api(?:/|$)", errors.no_such_path),
+    path("docs/", include(DOCS_PAGES)),
+    path("healthz", health.healthz),
+    path("readyz", health.readyz),
+    path("metrics", metrics),
+    path("hooks/", include([path("alertmanager", alerts.alertmanager_hook)])),
+    path("admin/alerts/", include("txstore.server.pages.alerts")),
+    path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
+    path("admin/cluster/nodes/", include(NODE_PAGES)),
+    path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),
+    path("admin/in-doubt/", include(DOUBT_PAGES)),
+    path("admin/", include(PASSWORD_PAGES)),
+    path("admin/", include("monitoring.urls")),
+    path("admin/", admin.site.urls),
+]
+
+handler400 = errors.bad_request
+handler403 = errors.forbidden
+handler404 = errors.not_found
+handler500 = errors.server_error

@@ -1,0 +1,23 @@
+"""`python -m txstore.server.web` runs the web server, on 127.0.0.1 unless `--address` says otherwise."""
+
+from __future__ import annotations
+
+import argparse
+import os
+
+from django.conf import settings
+
+from txstore.server.wsgi import application
+
+
+def main() -> None:
+    from txstore.server.web.serving import serve  # this import needs Django's apps to be loaded
+
+    parser = argparse.ArgumentParser(prog="python -m txstore.server.web", description="The web server of txstore.")
+    parser.add_argument("--address", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
+    port = int(os.environ.get("TXSTORE_WEB_PORT") or 8000)
+    serve(application, parser.parse_args().address, port, settings.WEB_LIMITS)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,217 @@
+"""Adds time and size limits to uvicorn's HTTP connection. They are enforced on the event loop, without a thread.
+
+A request must arrive within `read_s` seconds, and the caller must read its response as quickly. A large one gets more
+time while at least RATE bytes pass per second. `crowd.py` limits the number of connections.
+
+*Invariant*: an idle connection is closed without an answer. A browser opens connections in advance, and would
+mistake that answer for the response to its next request.
+"""
+
+from __future__ import annotations
+
+import re
+import select
+import time
+from typing import Any, Protocol
+
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
+
+from txstore.errors import ErrorInfo
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.server.web.answers import problem
+from txstore.server.web.crowd import Crowd
+from txstore.server.web.limits import Limits
+
+OFFER = re.compile(rb"\r\nupgrade:", re.IGNORECASE)
+RATE = 64 << 10
+HEAD_BYTES_MAX = 64 << 10
+HEADERS_MAX, PIPELINE_MAX = 200, 64
+"""One packet can bring thousands of headers or of whole requests. The parser stops where there are too many."""
+REQUEST_BYTES_MAX = MAX_MESSAGE_BYTES + (12 << 20)
+"""The server refuses a body over the API's limit, but reads and discards it, so that the sender gets to see the error.
+Beyond this size it closes the connection instead."""
+
+
+class TooMany(Exception):
+    """Stops the parser and closes the connection."""
+
+
+class Waiting(Protocol):
+    """A request that waits for its answer."""
+
+    def check(self, now: float) -> None:
+        """Ends the request if its time is up."""
+
+    def abandon(self) -> None:
+        """Ends the request, because its caller has disconnected."""
+
+
+class Connection(HttpToolsProtocol):
+    """`job` is the request that waits for its answer, and `held` counts the bytes of its body in memory."""
+
+    def __init__(self, crowd: Crowd, limits: Limits, **of_uvicorn: Any) -> None:
+        super().__init__(**of_uvicorn)
+        self.owner = self.address = ""
+        self.is_known = False
+        self.job: Waiting | None = None
+        self.held = 0
+        self.is_paused = self.is_streaming = False
+        self._early = b""  # bytes of the first request that arrived during a pause
+        self._crowd, self._limits = crowd, limits
+        self._since = time.monotonic()
+        self._is_arriving = True  # a request is arriving, or the first one is expected
+        self._has_head = self._is_answered = False
+        self._received = self._sent = 0
+        self._moved = 0  # the bytes that had been transferred at `_since`
+
+    # uvicorn and asyncio call these methods.
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self.owner = self.address = self.client[0] if self.client else ""
+        self._crowd.add(self)
+        self._crowd.begins(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._crowd.remove(self)
+        super().connection_lost(exc)
+        if self.job is not None:
+            self.job.abandon()
+        self.pipeline.clear()
+        vars(self).update(cycle=None, scope=None)  # breaks the reference cycles, which would prolong collections
+
+    def data_received(self, data: bytes) -> None:
+        if self.is_paused and self.cycle is None:
+            # The event loop starts to read a new connection even if it is paused, so pause it again.
+            self._early += data
+            self.flow.resume_reading()
+            self.flow.pause_reading()
+            return
+        self._received += len(data)
+        self._crowd.received(self, len(data))
+        if b"pgrade:" in data and not (self._is_arriving and self._has_head):
+            data = _without_offer(data)
+        super().data_received(data)
+        if self._is_arriving and self._received > (REQUEST_BYTES_MAX if self._has_head else HEAD_BYTES_MAX):
+            self.send_400_response("The request or its headers are too long")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if len(self.headers) >= HEADERS_MAX:
+            raise TooMany
+        super().on_header(name, value)
+
+    def on_message_begin(self) -> None:
+        if len(self.pipeline) >= PIPELINE_MAX:
+            raise TooMany
+        super().on_message_begin()
+        self.scope["state"]["connection"] = self
+        self._crowd.begins(self)
+        self._since, self._received, self._moved = time.monotonic(), 0, 0
+        self._is_arriving, self._has_head, self._is_answered = True, False, False
+
+    def on_headers_complete(self) -> None:
+        self._has_head = True
+        super().on_headers_complete()
+        self.scope["state"]["cycle"] = self.cycle
+
+    def on_message_complete(self) -> None:
+        self._is_arriving = False
+        super().on_message_complete()
+
+    def on_response_complete(self) -> None:
+        super().on_response_complete()
+        if self.is_paused:  # uvicorn has resumed reading
+            self.flow.pause_reading()
+
+    def shutdown(self) -> None:
+        """A stream would never finish. Its caller reconnects, and continues where it was."""
+        self.end() if self.is_streaming else super().shutdown()
+
+    def send_400_response(self, msg: str) -> None:
+        """Sends a 400 and closes the connection, because the caller violates HTTP or a limit."""
+        if self.job is not None or self._is_answered or self.transport.is_closing():
+            self.transport.abort()
+            return
+        answer = problem(ErrorInfo("bad_request", f"{msg.rstrip('.')}. The connection is closed."))
+        head = [STATUS_LINE[answer.status], *(b"%s: %s\r\n" % header for header in answer.headers)]
+        self.transport.write(b"".join([*head, b"connection: close\r\n\r\n", answer.body]))
+        self.transport.close()
+
+    # front.py calls these methods.
+
+    def begin(self, job: Waiting) -> None:
+        """Attaches a complete request, and keeps reading to notice if the caller disconnects."""
+        self.job = job
+        if not self.is_paused:
+            self.flow.resume_reading()
+
+    def answered(self, size: int, owner: str, is_known: bool) -> None:
+        """Records that a response of `size` bytes is about to be sent."""
+        self.job, self.held, self._is_answered = None, 0, True
+        self._since, self._sent, self._moved = time.monotonic(), size, 0
+        self._crowd.served(self, owner, is_known)
+
+    def mark_disconnected(self, scope: Any) -> None:
+        """Marks a request as disconnected. uvicorn fails to do that if pipelined requests follow it."""
+        scope["state"].pop("cycle").disconnected = True
+
+    # crowd.py calls these methods.
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.job is not None
+
+    def bytes_held(self) -> int:
+        unread = len(self.cycle.body) if self.cycle else 0
+        return self.held + unread + len(self._early) + self.transport.get_write_buffer_size()
+
+    def check(self, now: float) -> None:
+        if self.job is not None:
+            self.job.check(now)
+            if self.flow.read_paused and _has_hung_up(self.transport):
+                self.end()
+        elif unread := self.transport.get_write_buffer_size():
+            if self._is_stuck(now, self._sent - unread):
+                self.end()
+        elif self._is_arriving and self.scope is not None:  # a request has begun
+            if self._is_stuck(now, self._received):
+                self.send_400_response(f"The request did not arrive within {self._limits.read_s} s")
+        elif now - self._since > (self._limits.idle_s if self.is_known else self._limits.read_s):
+            self.transport.close()
+
+    def _is_stuck(self, now: float, moved: int) -> bool:
+        """Returns whether the last `read_s` seconds were slower than RATE. `moved` is the total of bytes so far."""
+        if now - self._since <= self._limits.read_s:
+            return False
+        passed, self._since, self._moved = moved - self._moved, now, moved
+        return passed < RATE * self._limits.read_s
+
+    def pause(self) -> None:
+        self.is_paused = True
+        self.flow.pause_reading()
+
+    def resume(self) -> None:
+        self.is_paused = False
+        if self._is_arriving:
+            self._since = time.monotonic()  # nothing could arrive until now
+        if not self.transport.is_closing():
+            self.flow.resume_reading()
+            early, self._early = self._early, b""
+            if early:
+                self.data_received(early)
+
+    def end(self) -> None:
+        self.transport.abort()
+
+
+def _without_offer(data: bytes) -> bytes:
+    """Hides an Upgrade header. Some clients offer HTTP/2 with it, and the parser would then skip their body."""
+    head, end, rest = data.partition(b"\r\n\r\n")
+    return OFFER.sub(b"\r\nx-not-taken:", head) + end + rest
+
+
+def _has_hung_up(transport: Any) -> bool:
+    """Polls the socket directly, because a paused transport does not see the end of the stream."""
+    poll = select.poll()
+    poll.register(transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
+    return bool(poll.poll(0))

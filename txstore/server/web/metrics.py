@@ -1,0 +1,56 @@
+"""Counts this web server's HTTP requests, and answers `/metrics`.
+
+*Invariant*: the address needs no token, so each answer is built at most once in FRESH_S, however many callers ask.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+from django.http import HttpRequest, HttpResponse, HttpResponseBadRequest
+from django.views.decorators.csrf import csrf_exempt
+from django.views.decorators.http import require_safe
+
+from monitoring.metrics import scrape
+from monitoring.metrics.shared import Shared
+from nodes.metrics.exposition import CONTENT_TYPE, text_of
+from txstore.protocol.samples import Histogram, Sample, sample
+
+FRESH_S = 1.0
+
+gauges: dict[str, Callable[[], int]] = {}
+"""The running server puts a function here for each of its gauges, by the name of the metric."""
+
+_answered: Counter[int] = Counter({200: 0})
+_durations = Histogram()
+
+
+def count_answer(status: int, seconds: float) -> None:
+    """Counts one request. Only the event loop calls this."""
+    _answered[status] += 1
+    _durations.observe(seconds)
+
+
+def _of_http() -> Iterator[Sample]:
+    for status, count in dict(_answered).items():
+        yield sample("txstore_http_requests_total", count, code=str(status))
+    yield from _durations.samples("txstore_http_request_duration_seconds")
+    for name, read in gauges.items():
+        yield sample(name, read())
+
+
+_TEXTS = {
+    "": Shared(lambda: text_of([*scrape.of_cluster(), *_of_http()])),
+    "only=web": Shared(lambda: text_of([*scrape.of_web(), *_of_http()])),
+}
+
+
+@csrf_exempt
+@require_safe
+def metrics(request: HttpRequest) -> HttpResponse:
+    """Returns the metrics of the whole cluster. `?only=web` leaves out those that the nodes serve themselves."""
+    text = _TEXTS.get(request.META.get("QUERY_STRING", ""))
+    if text is None:
+        return HttpResponseBadRequest("The only parameter of /metrics is only=web.\n", content_type="text/plain")
+    return HttpResponse(text.get(FRESH_S), content_type=CONTENT_TYPE)

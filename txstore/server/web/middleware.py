@@ -1,0 +1,95 @@
+"""Makes Django's middleware for browsers skip API requests, which need no session, cookies or messages. That saves 25
+of 250 µs per request. These classes are subclasses, so that the admin's system checks still find them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from csp.middleware import CSPMiddleware
+from django.conf import settings
+from django.contrib.admin.exceptions import DisallowedModelAdminLookup
+from django.contrib.auth.middleware import AuthenticationMiddleware
+from django.contrib.messages.middleware import MessageMiddleware
+from django.contrib.sessions.middleware import SessionMiddleware
+from django.core.exceptions import FieldDoesNotExist, FieldError, ValidationError
+from django.db import DataError
+from django.http import HttpRequest, HttpResponse
+from django.http.response import HttpResponseBase
+from django.middleware.csrf import CsrfViewMiddleware
+
+from txstore.server.config.headers import UNUSED
+from txstore.server.web.callers import USER
+
+API = "/api/v1/"
+
+logger = logging.getLogger("txstore.server.pages")
+
+
+class ForBrowsers:
+    """Skips API requests. The API never authenticates by cookie, so they cannot be forged across sites."""
+
+    get_response: Any
+
+    def __call__(self, request: HttpRequest) -> Any:
+        if request.path_info.startswith(API):
+            return self.get_response(request)
+        return super().__call__(request)  # type: ignore[misc]
+
+
+class Policies(ForBrowsers, CSPMiddleware):
+    """Sets the headers that txstore/server/config/headers.py defines. Behind TLS, it makes all cookies Secure."""
+
+    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        response.headers["Permissions-Policy"] = UNUSED
+        if request.is_secure() or settings.PUBLIC_URL.startswith("https:"):
+            for cookie in response.cookies.values():
+                cookie["secure"] = True
+        return super().process_response(request, response)
+
+
+class BadQueries:
+    """Answers 400 if a page cannot use its query parameters. Django's admin passes some of them to the database
+    unchecked, and fails on a number beyond 64 bits, a NUL, or a negative year."""
+
+    UNREADABLE = (
+        ValueError, OverflowError, DataError, FieldDoesNotExist, FieldError, ValidationError,
+        DisallowedModelAdminLookup,
+    )  # fmt: skip
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
+        self._get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponseBase:
+        return self._get_response(request)
+
+    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        """Returns None for a fault of the server, which Django logs and answers with 500."""
+        if request.method not in ("GET", "HEAD") or not request.GET or not isinstance(error, self.UNREADABLE):
+            return None
+        logger.warning("%s cannot read its parameters: %s: %s", request.path, type(error).__name__, error)
+        words = "This page cannot read the parameters in its address (what follows the question mark).\n"
+        return HttpResponse(words, status=400, content_type="text/plain")
+
+
+class Sessions(ForBrowsers, SessionMiddleware):
+    pass
+
+
+class Csrf(ForBrowsers, CsrfViewMiddleware):
+    pass
+
+
+class Users(ForBrowsers, AuthenticationMiddleware):
+    """Also reports the session's user to the web server, if the page has loaded that user."""
+
+    def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
+        user = getattr(request, "_cached_user", None)
+        if user is not None and user.is_authenticated:
+            request.META[USER] = user.pk
+        return response
+
+
+class Messages(ForBrowsers, MessageMiddleware):
+    pass

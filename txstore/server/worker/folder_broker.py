@@ -1,0 +1,122 @@
+"""Provides a Celery broker that needs no server. It is kombu's filesystem transport, with these fixes:
+
+- Files are written atomically. kombu creates them first, so a worker could read an empty one.
+- Messages have a checksum. A damaged one is logged and renamed to `NAME.damaged` instead of crashing the worker.
+- A damaged list of an exchange's queues is set aside and rebuilt.
+- A message stays in the folder until it is deleted. kombu moves it through the system's temporary directory.
+- The folder is bounded. While no worker runs, the oldest messages are dropped.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import logging
+import os
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from queue import Empty
+from typing import Any
+
+from kombu.transport import filesystem
+from kombu.utils.json import dumps, loads
+
+from txstore.server.config.home import write_atomically
+
+MESSAGES_MAX = 1_000
+
+logger = logging.getLogger(__name__)
+
+
+class Channel(filesystem.Channel):
+    """Both `data_folder_in` and `data_folder_out` name the folder. File names sort in the order of sending."""
+
+    def _put(self, queue: str, payload: Any, **_: Any) -> None:
+        folder = Path(self.data_folder_out)
+        self._make_room(folder)
+        write_atomically(folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg", _sealed(dumps(payload)))
+
+    def _get(self, queue: str) -> Any:
+        folder = Path(self.data_folder_in)
+        for name in sorted(os.listdir(folder)):
+            if name.partition(".")[2] == f"{queue}.msg":
+                taken = folder / f"{name}.taken"
+                try:
+                    (folder / name).rename(taken)
+                    payload = loads(_opened(taken.read_text()))
+                except FileNotFoundError:
+                    continue  # another worker took it, or it was dropped to make room
+                except ValueError as error:
+                    _set_aside(taken, folder / f"{name}.damaged", error)
+                    continue
+                taken.unlink(missing_ok=True)
+                return payload
+        raise Empty
+
+    def get_table(self, exchange: str) -> list[Any]:
+        """Returns the queues of an exchange. A damaged list is rebuilt from this program's declarations."""
+        table = self._table(exchange)
+        if table is None:
+            for binding in self.state.exchanges.get(exchange, {}).get("table", []):
+                self._queue_bind(exchange, *binding)
+            table = self._table(exchange)
+        return table or []
+
+    def _table(self, exchange: str) -> list[Any] | None:
+        """Reads the list of queues. If it is damaged, sets it aside and returns None."""
+        try:
+            return list(super().get_table(exchange))
+        except (ValueError, TypeError) as error:
+            file = self._exchange_file(exchange)
+            _set_aside(file, file.with_name(f"{file.name}.damaged"), error)
+            return None
+
+    def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
+        with _locked(self.control_folder):
+            table, binding = self._table(exchange) or [], (routing_key or "", pattern or "", queue or "")
+            if binding not in table:
+                write_atomically(self._exchange_file(exchange), dumps([binding, *table]))
+
+    def _make_room(self, folder: Path) -> None:
+        """Deletes the oldest files, including damaged ones and those that a crashed process left behind."""
+        names = sorted(os.listdir(folder))
+        for name in names[: max(0, len(names) - MESSAGES_MAX + 1)]:
+            (folder / name).unlink(missing_ok=True)  # a worker may have taken it just now
+
+
+def _sealed(payload: str) -> str:
+    """Prefixes the payload with a line that holds its checksum."""
+    return f"{hashlib.sha256(payload.encode()).hexdigest()}\n{payload}"
+
+
+def _opened(text: str) -> str:
+    """Verifies and strips the checksum. Raises ValueError if the text is damaged."""
+    payload = text.partition("\n")[2]
+    if text != _sealed(payload):
+        raise ValueError("the checksum does not match")
+    return payload
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Locks the folder against other processes."""
+    folder.mkdir(exist_ok=True)
+    fd = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(fd)
+
+
+def _set_aside(file: Path, aside: Path, error: Exception) -> None:
+    with suppress(FileNotFoundError):  # another process has already moved it
+        file.replace(aside)
+    logger.error("%s is damaged, so it is ignored and set aside: %r", aside, error)
+
+
+class Transport(filesystem.Transport):
+    Channel = Channel
